@@ -88,3 +88,17 @@ def test_lagging_region_undoes_no_write_of_the_cut(regions):
         assert call(far.proxy_port, "/lagging", "PUT", b"second").status == 200
     until(lambda: cached(home, "/lagging") != b"first")
     assert [call(node.proxy_port, "/lagging").body for node in (home, far)] == [b"second"] * 2
+
+
+def test_node_that_was_cut_off_fetches_no_lagging_response(regions):
+    far, home = regions.far, leader_last(regions.voters)[-1]
+    path = "/lagging/missed"
+    regions.serve_lagging(path)
+    call(home.proxy_port, path)
+    until(lambda: cached(far, path))
+    with cut_off(regions, far):
+        # A write fails only once the node knows that it is cut off.
+        assert call(far.client_port, "/v1/kv/probe", "PUT", b"x").status == 503
+        assert call(home.proxy_port, path, "PUT", b"second").status == 200
+    until(lambda: cached(far, path) != b"first")
+    assert [call(node.proxy_port, path).body for node in (far, home)] == [b"second"] * 2

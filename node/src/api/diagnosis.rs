@@ -8,7 +8,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use holdfast_proto::{limits::SCAN_MESSAGE_BYTES, v1::DiagnoseResponse};
 
-use crate::{api::admin::AdminState, config::Config, telemetry};
+use crate::{api::admin::AdminState, config::Config, refresh::Refresher, telemetry};
 
 /// The source of one node's debug bundle.
 pub struct Diagnosis {
@@ -19,6 +19,10 @@ pub struct Diagnosis {
 }
 
 impl Diagnosis {
+    pub(super) fn refresher(&self) -> &Refresher {
+        &self.shown.refresher
+    }
+
     pub(crate) fn new(config: &Config, shown: Arc<AdminState>) -> Arc<Self> {
         Arc::new(Self {
             name: config.node.name.clone(),

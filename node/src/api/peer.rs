@@ -9,11 +9,11 @@ use holdfast_proto::{
     Key,
     limits::{BATCH_KEYS_MAX, DEADLINE_DEFAULT, PEER_MESSAGE_BYTES_MAX},
     peer::{
-        CallOriginRequest, EndTurnRequest, EndTurnResponse, FetchRequest, ForwardSetRequest,
-        ForwardSetResponse, Header, ReadRequest, ReadResponse, ReportReadsRequest,
-        ReportReadsResponse, ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest,
-        ReportUsageResponse, ShareTokenRequest, ShareTokenResponse, TakeTurnRequest,
-        TakeTurnResponse,
+        CallOriginRequest, EndTurnRequest, EndTurnResponse, FetchRequest, FlushFillsRequest,
+        FlushFillsResponse, ForwardSetRequest, ForwardSetResponse, Header, PurgeRequest,
+        PurgeResponse, ReadRequest, ReadResponse, ReportReadsRequest, ReportReadsResponse,
+        ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
+        ShareTokenRequest, ShareTokenResponse, TakeTurnRequest, TakeTurnResponse,
         refresh_service_server::{RefreshService, RefreshServiceServer},
     },
     timeline::Millis,
@@ -111,6 +111,8 @@ holdfast_proto::serve! {
 
         fn fetch(Streaming<FetchRequest>) -> FetchResponseStream;
         fn call_origin(Streaming<CallOriginRequest>) -> CallOriginStream;
+        fn flush_fills(FlushFillsRequest) -> FlushFillsResponse;
+        fn purge(PurgeRequest) -> PurgeResponse;
         fn report_reads(ReportReadsRequest) -> ReportReadsResponse;
         fn forward_set(ForwardSetRequest) -> ForwardSetResponse;
         fn report_upstreams(ReportUpstreamsRequest) -> ReportUpstreamsResponse;
@@ -146,6 +148,33 @@ impl PeerServer {
                 .origin_calls()
                 .serve(replica, first, requests),
         ))
+    }
+
+    async fn flush_fills(
+        &self,
+        request: Request<FlushFillsRequest>,
+    ) -> Result<Response<FlushFillsResponse>, Status> {
+        let request = request.into_inner();
+        let replica = self.checked(request.header.as_ref())?;
+        let revisions = self.refresher.origin_calls().serve_flush(request).await;
+        Ok(Response::new(FlushFillsResponse {
+            header: Some(replica.reply()),
+            revisions: revisions.into_iter().collect(),
+        }))
+    }
+
+    async fn purge(
+        &self,
+        request: Request<PurgeRequest>,
+    ) -> Result<Response<PurgeResponse>, Status> {
+        let request = request.into_inner();
+        let replica = self.checked(request.header.as_ref())?;
+        let from = request.header.as_ref().map_or(0, |header| header.from);
+        let token = self.cache.purges().serve(from, request).await?;
+        Ok(Response::new(PurgeResponse {
+            header: Some(replica.reply()),
+            token: token.encode(),
+        }))
     }
 
     async fn report_reads(

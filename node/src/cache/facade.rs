@@ -36,6 +36,7 @@ use crate::{
 pub struct Cache {
     router: Router,
     rules: CurrentRules,
+    refresher: Arc<Refresher>,
     tokens: Arc<SessionTokens>,
     leaders: Arc<LeaderHints>,
     gate: Arc<ConsistencyGate>,
@@ -108,6 +109,7 @@ impl Cache {
                 watches: Watches::new(&router, &rules, &gate, metrics),
                 router,
                 rules,
+                refresher,
                 tokens,
                 gate,
                 evaluator,
@@ -258,6 +260,12 @@ impl Cache {
     /// request that waits should clone the `Arc` instead.
     pub(crate) fn rules(&self) -> Guard<Arc<Rules>> {
         self.rules.load()
+    }
+
+    /// Has the proxies' pending fills under a prefix committed, for a request that reads the replicas.
+    pub(super) async fn flush_fills(&self, prefix: &[u8], call: &Call) {
+        let calls = self.refresher.origin_calls();
+        Box::pin(calls.flush_prefix(prefix, &call.deadline)).await;
     }
 
     accessors! {

@@ -147,6 +147,8 @@ impl ManualRefresh {
     ) -> Result<v1::RefreshResponse, Error> {
         let target = Target::try_from(request.target.clone())?;
         self.router.require_peers()?;
+        let calls = self.refresher.origin_calls();
+        Box::pin(calls.flush_prefix(&target.prefix(), &call.deadline)).await;
         let revisions = self.tokens.shard_revisions();
         let mut shards: Vec<ShardId> = (0..self.router.shards()).collect();
         if let (Target::Key(key), true) = (&target, self.router.is_placed()) {
@@ -345,6 +347,7 @@ impl ManualRefresh {
         let purge = Purge {
             target: PurgeTarget::Prefix(prefix),
             effect: PurgeEffect::Invalidate,
+            written_in: None,
         };
         self.purges.defer(shard, &[purge], None);
         None

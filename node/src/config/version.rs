@@ -140,7 +140,7 @@ const PROXY_CHANGES: &[VersionChange] = &[
         applies: |_| true,
     },
     VersionChange {
-        effect: "a HEAD is sent as a HEAD, and a range of items is cached",
+        effect: "a HEAD is sent as a HEAD, a range of items is cached, and a node without a leader keeps caching",
         kept_by: None,
         applies: |_| true,
     },

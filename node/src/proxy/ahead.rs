@@ -1,6 +1,6 @@
 //! Keeps the responses that callers read fresh.
 //!
-//! The leader refreshes most entries by itself. A caller's own entry, and any entry in failover mode, is
+//! The leader refreshes most entries by itself. A caller's own entry, and any entry of a node that is cut off, is
 //! refreshed with the request of a read instead.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     cache::read::provenance::Provenance,
+    policy::ConfigVersion,
     refresh::{ProxyRead, StoredUse},
 };
 
@@ -50,17 +51,20 @@ impl Proxy {
             let metrics = self.node.operations.metrics();
             metrics.served_stale(Duration::from_millis(past.unsigned_abs()));
         }
-        let is_failing_over = || {
+        let is_cut_off = || {
             let replica = self
                 .node
                 .replicas
                 .route(key)
                 .and_then(|route| route.local());
-            replica.is_some_and(|replica| refresher.context().is_failing_over(&replica))
+            replica.is_some_and(|replica| {
+                (replica.cut_off_for().is_some() && lookup.settings().version >= ConfigVersion::V2)
+                    || refresher.context().is_failing_over(&replica)
+            })
         };
         // A read of an expired entry has already asked for a call.
         let is_reused = answer.state() != v1::State::StaleOnError;
-        if is_due && is_reused && !answer.refreshing && (lookup.is_callers() || is_failing_over()) {
+        if is_due && is_reused && !answer.refreshing && (lookup.is_callers() || is_cut_off()) {
             self.refresh_with(lookup, entry);
         }
     }

@@ -4,7 +4,7 @@
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
-use holdfast_proto::{Revision, v1};
+use holdfast_proto::v1;
 use http::{Method, StatusCode, header::CONTENT_LENGTH};
 
 use super::{
@@ -21,7 +21,7 @@ use crate::{
     },
     error::{Code, Error},
     policy::{ConfigVersion, Read},
-    refresh::{Disposition, Fault, ProxyRead, Relayed, Reply, StoredUse},
+    refresh::{Disposition, EntryRef, Fault, ProxyRead, Relayed, Reply, StoredUse},
     request::{Answered, Operation},
     telemetry::{metrics::proxy::Unprotected, trace::Trace},
     upstream::http::reverse::{Fallback, READ_AHEAD_BYTES, is_answer},
@@ -127,7 +127,22 @@ impl<'a> CachedRead<'a> {
     }
 
     async fn look_up_or_call(&mut self, operation: &Arc<Operation>) -> Step {
-        let found = self.lookup.find(operation, None).await;
+        let mut found = self.lookup.find(operation, None).await;
+        // Scripts use `only-if-cached` to learn that a response is stored.
+        let may_be_pending =
+            |entry: &Entry| entry.pending.is_some() || entry.answer.state() != v1::State::Fresh;
+        if self.control.only_if_cached
+            && found
+                .as_ref()
+                .is_ok_and(|entry| entry.as_ref().is_none_or(may_be_pending))
+        {
+            let (calls, key) = (
+                self.proxy.node.refresher.origin_calls(),
+                self.lookup.key().clone(),
+            );
+            Box::pin(calls.flush_keys(vec![&key], &operation.call().deadline)).await;
+            found = self.lookup.find(operation, None).await;
+        }
         let entry = match found {
             Err(error) if self.control.only_if_cached => return Err(error.into()),
             // The origin may well work, although the cluster does not.
@@ -160,20 +175,27 @@ impl<'a> CachedRead<'a> {
                 Ok(ControlFlow::Continue(()))
             }
             Reply::Stored {
-                revision,
-                is_fetched,
-            } => {
+                entry: EntryRef::Pending(fill),
+                is_fetched: true,
+            } => match self.lookup.fetched(fill) {
+                Some(entry) => Ok(step(self.serve(entry, fetched, operation).await?)),
+                None => Ok(ControlFlow::Continue(())),
+            },
+            Reply::Stored { entry, is_fetched } => {
                 let provenance = if is_fetched {
                     fetched
                 } else {
                     Provenance::Cache
                 };
-                let served = self.serve_at(revision, provenance, operation).await?;
+                let served = self.serve_at(entry, provenance, operation).await?;
                 self.is_outdated |= served.is_none() && *self.lookup.key() == read.key;
                 Ok(step(served))
             }
             Reply::Filled { revision, held } => {
-                if let Ok(Some(served)) = self.serve_at(revision, fetched, operation).await {
+                if let Ok(Some(served)) = self
+                    .serve_at(EntryRef::Logged(revision), fetched, operation)
+                    .await
+                {
                     return Ok(ControlFlow::Break(served));
                 }
                 let Some(relayed) = Box::pin(held.fetch()).await else {
@@ -186,7 +208,9 @@ impl<'a> CachedRead<'a> {
             Reply::Response { relayed, revision } => {
                 if let Some(revision) = revision
                     && relayed.disposition == Disposition::Stored
-                    && let Ok(Some(served)) = self.serve_at(revision, fetched, operation).await
+                    && let Ok(Some(served)) = self
+                        .serve_at(EntryRef::Logged(revision), fetched, operation)
+                        .await
                 {
                     return Ok(ControlFlow::Break(served));
                 }
@@ -196,9 +220,9 @@ impl<'a> CachedRead<'a> {
             Reply::Failed {
                 fault,
                 relayed,
-                revision,
+                entry,
             } => {
-                let stored = self.fall_back(&fault, revision, passed_over.reason, operation);
+                let stored = self.fall_back(&fault, entry, passed_over.reason, operation);
                 if let Some(served) = Box::pin(stored).await {
                     return Ok(ControlFlow::Break(served));
                 }
@@ -223,7 +247,7 @@ impl<'a> CachedRead<'a> {
         if entry.is_copy()
             || self.is_too_stale(entry)
             || !is_young
-            || self.pending_purge().is_some()
+            || self.pending_purge(Some(entry)).is_some()
         {
             return false;
         }
@@ -252,10 +276,9 @@ impl<'a> CachedRead<'a> {
         seconds.map(Duration::from_secs)
     }
 
-    /// Returns the effect of a write that has outdated the key, if the cluster does not know of that yet.
-    fn pending_purge(&self) -> Option<PurgeEffect> {
-        let pending = self.proxy.cache.purges().pending(self.lookup.key());
-        pending.filter(|effect| *effect > PurgeEffect::Invalidate)
+    fn pending_purge(&self, entry: Option<&Entry>) -> Option<PurgeEffect> {
+        self.lookup
+            .pending_purge(entry.and_then(|entry| entry.pending.as_deref()))
     }
 
     fn passed_over(&self, entry: Option<&Entry>) -> PassedOver {
@@ -274,7 +297,7 @@ impl<'a> CachedRead<'a> {
 
     fn read(&self, entry: Option<&Entry>, passed_over: PassedOver) -> ProxyRead {
         let key = self.lookup.key();
-        let purge = self.pending_purge();
+        let purge = self.pending_purge(entry);
         let is_too_stale = entry.is_some_and(|entry| self.is_too_stale(entry));
         let fallback = match purge {
             _ if !self.may_fall_back() || is_too_stale || self.is_outdated => {
@@ -316,15 +339,15 @@ impl<'a> CachedRead<'a> {
                 < limit.unwrap_or(self.request.settings().response_timeout)
     }
 
-    /// Serves the response that is stored at `revision` or later.
+    /// Serves the response that another node has `found`, or a later one.
     async fn serve_at(
         &mut self,
-        revision: Revision,
+        found: EntryRef,
         provenance: Provenance,
         operation: &Arc<Operation>,
     ) -> Result<Option<ProxiedResponse>, Error> {
-        let entry = self.lookup.find(operation, Some(revision)).await?;
-        match entry.filter(|entry| !entry.is_copy() && self.pending_purge().is_none()) {
+        let entry = self.lookup.find(operation, Some(found)).await?;
+        match entry.filter(|entry| !entry.is_copy() && self.pending_purge(Some(entry)).is_none()) {
             Some(entry) => self.serve(entry, provenance, operation).await,
             None => Ok(None),
         }
@@ -347,15 +370,8 @@ impl<'a> CachedRead<'a> {
         provenance: Provenance,
         operation: &Arc<Operation>,
     ) -> ProxiedResponse {
-        let answer = &mut entry.answer;
-        if provenance.is_fetched() && answer.state() == v1::State::StaleOnError {
-            // A response can be stale on arrival. That is no error.
-            answer.set_state(v1::State::Stale);
-            if self.request.settings().default_ttl.is_some() {
-                // Under `0s` every response is, and the caller still has the origin's latest.
-                answer.set_state(v1::State::Fresh);
-                answer.ttl_ms = Some(0);
-            }
+        if provenance.is_fetched() {
+            self.mark_as_fetched(&mut entry.answer);
         }
         if !self.control.only_if_cached {
             self.proxy.note_served(&self.lookup, &entry, provenance);
@@ -365,19 +381,32 @@ impl<'a> CachedRead<'a> {
             .stored(entry, provenance, Some(operation.clone()))
     }
 
+    fn mark_as_fetched(&self, answer: &mut v1::Answer) {
+        if answer.state() == v1::State::StaleOnError {
+            // A response can be stale on arrival. That is no error.
+            answer.set_state(v1::State::Stale);
+            if self.request.settings().default_ttl.is_some() {
+                // Under `0s` every response is, and the caller still has the origin's latest.
+                answer.set_state(v1::State::Fresh);
+                answer.ttl_ms = Some(0);
+            }
+        }
+    }
+
     /// Serves a stored response in place of a failure, if the fault and the request allow that.
     async fn fall_back(
         &mut self,
         fault: &Fault,
-        revision: Option<Revision>,
+        found: Option<EntryRef>,
         reason: ForwardReason,
         operation: &Arc<Operation>,
     ) -> Option<ProxiedResponse> {
         if !self.may_fall_back() {
             return None;
         }
-        let mut own = self.lookup.find(operation, revision).await;
-        if own.is_err() && revision.is_some() {
+        let may_be_behind = found.is_some();
+        let mut own = self.lookup.find(operation, found).await;
+        if own.is_err() && may_be_behind {
             own = self.lookup.find(operation, None).await;
         }
         let entry = match own {
@@ -394,7 +423,7 @@ impl<'a> CachedRead<'a> {
         };
         let mut entry = self.lookup.buffer(entry, operation).await.ok()??;
         let mut provenance = Provenance::Cache;
-        if entry.is_copy() || self.pending_purge().is_some() {
+        if entry.is_copy() || self.pending_purge(Some(&entry)).is_some() {
             // A copy's own lifetime only paces its rewrites, and a write has ended the other's.
             entry.answer.set_state(v1::State::StaleOnError);
             entry.answer.ttl_ms = None;
@@ -433,9 +462,17 @@ impl<'a> CachedRead<'a> {
             relayed.is_complete = true;
         }
         self.proxy.node.refresher.note_read(&read.key, false);
+        let mut stored = relayed
+            .pending
+            .take()
+            .map(|view| self.lookup.answer_of(&view));
+        stored
+            .iter_mut()
+            .for_each(|answer| self.mark_as_fetched(answer));
         let responder = self.responder();
         let response = responder.relayed(
             relayed,
+            stored,
             passed_over.reason,
             passed_over.is_recent_copy,
             operation,

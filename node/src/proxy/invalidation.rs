@@ -80,8 +80,10 @@ impl Proxy {
                 }
             }
             related.targets.retain(|target| !outdated.targets.contains(target));
-            let mut purges = outdated.into_purges(effect);
-            purges.extend(related.into_purges(effect.min(PurgeEffect::Supersede)));
+            let endpoint = result.as_ref().ok().map(|response| response.endpoint);
+            let written_in = endpoint.and_then(|endpoint| http.region_among_several(endpoint));
+            let mut purges = outdated.into_purges(effect, written_in);
+            purges.extend(related.into_purges(effect.min(PurgeEffect::Supersede), written_in));
             let mut is_published = proxy.publish(&purges).await;
             drop((respond.send(result), operation));
             if !is_published {
@@ -124,7 +126,7 @@ pub(super) fn url_remover(cache: &Arc<Cache>, refresher: &Arc<Refresher>) -> imp
         };
         let mut outdated = OutdatedKeys::new("");
         outdated.add_url(url);
-        let purges = outdated.into_purges(PurgeEffect::Delete);
+        let purges = outdated.into_purges(PurgeEffect::Delete, None);
         refresher.context().spawn("withdraw URL", async move {
             // A node that has fetched belongs to a cluster.
             let _ = cache.purges().publish(&purges).await;
@@ -181,9 +183,13 @@ impl<'a> OutdatedKeys<'a> {
         }
     }
 
-    fn into_purges(self, effect: PurgeEffect) -> Vec<Purge> {
-        let targets = self.targets.into_iter();
-        targets.map(|target| Purge { target, effect }).collect()
+    fn into_purges(self, effect: PurgeEffect, written_in: Option<&str>) -> Vec<Purge> {
+        let purge = |target| Purge {
+            target,
+            effect,
+            written_in: written_in.map(Arc::from),
+        };
+        self.targets.into_iter().map(purge).collect()
     }
 }
 

@@ -7,7 +7,7 @@ use std::{borrow::Cow, future::ready, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{Key, Revision, Token, v1};
-use holdfast_raft::InMemory;
+use holdfast_raft::{InMemory, View};
 use http::Method;
 
 use super::{ProxiedRequest, Proxy};
@@ -22,7 +22,7 @@ use crate::{
     },
     error::{Code, Error},
     policy::proxy::ProxySettings,
-    refresh::{BRIEF_WAIT, StoredState},
+    refresh::{BRIEF_WAIT, EntryRef, PendingFill, StoredState},
     request::{Answered, Delivery, Operation, ReplySpace, RequestInfo},
     telemetry::{methods, trace::Trace},
     upstream::http::reverse::{EncodedResponse, ProxyRequest, StoredResponse, is_copy},
@@ -52,6 +52,8 @@ pub(super) struct EntryLookup<'a> {
 pub(super) struct Entry {
     pub(super) answer: v1::Answer,
     pub(super) response: StoredResponse,
+    /// Set if it is not committed yet.
+    pub(super) pending: Option<Arc<PendingFill>>,
 }
 
 impl<'a> EntryLookup<'a> {
@@ -135,31 +137,75 @@ impl<'a> EntryLookup<'a> {
         }
     }
 
-    /// Gets the request's variant, as it is at `revision` of its shard or later.
+    /// Gets the request's variant. Its entry is no older than `found`, which another node may have replied with.
     pub(super) async fn find(
         &mut self,
         operation: &Arc<Operation>,
-        mut revision: Option<Revision>,
+        mut found: Option<EntryRef>,
     ) -> Result<Option<Entry>, Error> {
         for _ in 0..GETS_MAX {
-            if self.proxy.cache.purges().pending(&self.key) > Some(PurgeEffect::Supersede) {
+            let (pending, revision) = match found.take() {
+                Some(EntryRef::Pending(fill)) => (Some(fill), None),
+                Some(EntryRef::Logged(revision)) => {
+                    (self.pending(&self.key, revision), Some(revision))
+                }
+                None => (self.pending(&self.key, 0), None),
+            };
+            if self.pending_purge(pending.as_deref()) > Some(PurgeEffect::Supersede) {
                 break;
             }
-            let (response, _) = operation.wait(self.get(operation, revision.take())).await?;
-            let answer = response.answer.unwrap_or_default();
+            let answer = match &pending {
+                Some(fill) => {
+                    let answer = self.answer_of(&fill.view);
+                    if answer.expires_in_ms == Some(0) {
+                        break;
+                    }
+                    answer
+                }
+                None => {
+                    let (response, _) = operation.wait(self.get(operation, revision)).await?;
+                    response.answer.unwrap_or_default()
+                }
+            };
             let Some(response) = self.response_of(&answer) else {
                 break;
             };
             match self.other_variant(&response) {
                 Some(variant) => self.key = Cow::Owned(variant),
                 None => {
-                    return Ok(self
-                        .decode_own(&response)
-                        .map(|response| Entry { answer, response }));
+                    let response = self.decode_own(&response);
+                    return Ok(response.map(|response| Entry {
+                        answer,
+                        response,
+                        pending,
+                    }));
                 }
             }
         }
         Ok(None)
+    }
+
+    /// Returns the entry of the fill that this read has fetched.
+    pub(super) fn fetched(&self, fill: Arc<PendingFill>) -> Option<Entry> {
+        let answer = self.answer_of(&fill.view);
+        Some(Entry {
+            response: self.response_of(&answer)?.decode()?,
+            answer,
+            pending: Some(fill),
+        })
+    }
+
+    /// Describes a pending fill of the key as a stored entry.
+    pub(super) fn answer_of(&self, view: &View) -> v1::Answer {
+        self.proxy.cache.reads().answer_of_fill(&self.key, view)
+    }
+
+    /// Returns the effect of a write that has outdated the key, or its `fill`, if the cluster does not know of
+    /// that yet.
+    pub(super) fn pending_purge(&self, fill: Option<&PendingFill>) -> Option<PurgeEffect> {
+        let since = fill.map_or(Duration::ZERO, |fill| fill.began);
+        let pending = self.proxy.cache.purges().pending_since(&self.key, since);
+        pending.filter(|effect| *effect > PurgeEffect::Invalidate)
     }
 
     /// Turns to another key of the request, if that has an entry.
@@ -191,22 +237,38 @@ impl<'a> EntryLookup<'a> {
         {
             return Ok(Some(entry));
         }
-        let Entry { answer, response } = entry;
+        let Entry {
+            answer,
+            response,
+            pending,
+        } = entry;
         // It would keep the value in memory during a wait.
         drop(response);
-        let found = v1::GetResponse {
-            answer: Some(answer),
-            ..Default::default()
+        let found = |answer| {
+            let response = v1::GetResponse {
+                answer: Some(answer),
+                ..Default::default()
+            };
+            Ok((response, Provenance::Cache))
         };
-        let found = ready(Ok((found, Provenance::Cache)));
-        let buffered = operation.buffer_read(self.delivery(), found, || self.get(operation, None));
+        let again = || async {
+            match &pending {
+                Some(fill) => found(self.answer_of(&fill.view)),
+                None => self.get(operation, None).await,
+            }
+        };
+        let buffered = operation.buffer_read(self.delivery(), ready(found(answer)), again);
         let (buffered, _) = operation.wait(Box::pin(buffered)).await?;
         let answer = buffered.answer.unwrap_or_default();
         let response = self
             .response_of(&answer)
             .filter(|response| self.other_variant(response).is_none());
         let response = response.and_then(|response| self.decode_own(&response));
-        Ok(response.map(|response| Entry { answer, response }))
+        Ok(response.map(|response| Entry {
+            answer,
+            response,
+            pending,
+        }))
     }
 
     /// Waits briefly until this node has applied a change to the key, so that its next read does not go back.
@@ -358,7 +420,13 @@ impl<'a> EntryLookup<'a> {
         response: &EncodedResponse,
     ) -> Option<(Entry, Option<Arc<Operation>>)> {
         let (view, admission) = (plain.view.as_ref()?, &self.request.admission);
-        if self.proxy.cache.purges().pending(key) > Some(PurgeEffect::Invalidate) {
+        if self.proxy.cache.purges().pending_since(key, Duration::ZERO)
+            > Some(PurgeEffect::Invalidate)
+        {
+            return None;
+        }
+        // An older response of another node can be committed while a newer one is pending.
+        if self.pending(key, 0).is_some() {
             return None;
         }
         let (response, bytes) = (self.decode_own(response)?, view.value_len());
@@ -394,7 +462,14 @@ impl<'a> EntryLookup<'a> {
         admission
             .recorder()
             .record(method, Code::Ok, state, span, info);
-        Some((Entry { answer, response }, space.take()))
+        Some((
+            Entry {
+                answer,
+                response,
+                pending: None,
+            },
+            space.take(),
+        ))
     }
 
     fn response_of(&self, answer: &v1::Answer) -> Option<EncodedResponse> {
@@ -425,11 +500,25 @@ impl<'a> EntryLookup<'a> {
 
     /// Returns a response that is in this node's memory.
     fn peek(&self, key: &Key) -> Option<EncodedResponse> {
+        if let Some(fill) = self.pending(key, 0) {
+            return self.read(key, fill.view.content_type(), fill.view.value()?);
+        }
         let replica = self.proxy.node.replicas.route(key)?.local()?;
         let InMemory::Found(view) = replica.in_memory(key) else {
             return None;
         };
         self.read(key, view.content_type(), view.value()?)
+    }
+
+    /// Returns this node's pending fill of a key, if its replica has reached `revision`.
+    fn pending(&self, key: &Key, revision: Revision) -> Option<Arc<PendingFill>> {
+        let failover = self.proxy.node.refresher.failover();
+        if !failover.has_pending() {
+            return None;
+        }
+        let replica = self.proxy.node.replicas.route(key)?.local()?;
+        let has_reached = revision == 0 || replica.applied().revision >= revision;
+        has_reached.then(|| failover.pending(&replica, key))?
     }
 
     async fn get(
@@ -453,7 +542,7 @@ impl<'a> EntryLookup<'a> {
         call.deadline = replicas
             .clock()
             .deadline(self.request.hard_timeout() + BRIEF_WAIT);
-        let read = Box::pin(self.proxy.cache.reads().get(get, &call));
+        let read = Box::pin(self.proxy.cache.reads().get_committed(get, &call));
         self.trace.clone().within(read).await
     }
 }

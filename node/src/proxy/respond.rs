@@ -47,6 +47,7 @@ impl Responder<'_> {
         let Entry {
             answer,
             mut response,
+            ..
         } = entry;
         self.describe(&mut response, &answer, provenance);
         let response = selection::respond(&self.request.head, response);
@@ -64,10 +65,12 @@ impl Responder<'_> {
         }
     }
 
-    /// Relays a response that is not stored, or not yet. One that `follows_copy` was never expected to be.
+    /// Relays a response that is not stored, or only as the `pending` entry. One that `follows_copy` was never
+    /// expected to be.
     pub(super) async fn relayed(
         &self,
         mut relayed: Relayed,
+        pending: Option<v1::Answer>,
         reason: ForwardReason,
         follows_copy: bool,
         operation: &Arc<Operation>,
@@ -77,13 +80,13 @@ impl Responder<'_> {
         let provenance = Provenance::Upstream(reason, FetchStatus::Succeeded);
         let is_passed = match relayed.disposition {
             Disposition::Unspecified | Disposition::Stored => {
-                let answer = v1::Answer {
+                let answer = pending.unwrap_or_else(|| v1::Answer {
                     state: v1::State::Fresh.into(),
                     age_ms: relayed.age_ms,
                     ttl_ms: Some(0),
                     expires_in_ms: Some(0),
                     ..Default::default()
-                };
+                });
                 self.describe(response, &answer, provenance);
                 false
             }

@@ -127,6 +127,15 @@ impl NodeContext {
         with_slots.cloned().collect()
     }
 
+    /// Estimates how long a command takes from this node to a shard's leader.
+    pub(super) fn time_to_leader(&self, replica: &Replica) -> Duration {
+        let leader = replica.leader().filter(|leader| !leader.is_self);
+        let known = leader.zip(self.replicas.borrowed_peers());
+        known.map_or(Duration::ZERO, |(leader, peers)| {
+            peers.round_trip(leader.id) / 2
+        })
+    }
+
     /// Waits until this node is a member. Returns `false` if the membership channel closes first.
     pub(super) async fn wait_for_membership(&self) -> bool {
         let mut membership = self.replicas.membership();

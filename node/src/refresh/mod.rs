@@ -10,6 +10,7 @@
 //! - `runway` estimates when values expire while their upstream is not called.
 //! - `tokens` carries the upstreams' OAuth 2 tokens between nodes.
 //! - `failover` lets a node that has long had no leader, or reached no holder, fetch into a local overlay.
+//!   That also holds the responses that proxies serve ahead of their commit.
 //!
 //! Outside failover mode, and apart from a proxy's calls, only the leader of a key's shard calls the upstream,
 //! with at most one flight per key and term. A fetch that fails, or that a newer write overtakes, leaves the stored value
@@ -68,13 +69,14 @@ pub(crate) use self::{
         health::{BRIEF_WAIT, OriginHealth, is_outage_status},
         outage::RequestFeatures,
     },
+    failover::PendingFill,
     fetch::{
         leader_check::fetch_with_leader_check,
         outcome::{FetchConsistency, FetchReport, FetchTimes, NOT_FOUND_TYPE},
     },
     proxy::{
-        Disposition, Fault, OriginCalls, PassedCall, ProxyRead, Relayed, Reply, StoredState,
-        StoredUse,
+        Disposition, EntryRef, Fault, OriginCalls, PassedCall, ProxyRead, Relayed, Reply,
+        StoredState, StoredUse,
         peer::{CallOriginStream, older::OlderReply},
     },
     remote::server::FetchResponseStream,

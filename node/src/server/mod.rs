@@ -88,6 +88,8 @@ const CLIENTS_TIMEOUT: Duration = Duration::from_millis(2000);
 const FETCH_GRACE: Duration = Duration::from_millis(1000);
 const WATCHES_TIMEOUT: Duration = Duration::from_millis(100);
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Applies twice, within the leader transfer and within the wait for clients.
+const FILLS_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(3000);
 /// Bounds the whole shutdown, even if a step hangs.
 const STOP_TIMEOUT: Duration = Duration::from_millis(8000);
@@ -306,12 +308,11 @@ impl Node {
         let lag = self.config.lock().drain.endpoints_lag;
         tokio::time::sleep(lag).await;
         let stop = async {
-            within(
-                LEADER_TRANSFER_TIMEOUT,
-                "transferring leadership",
-                self.parts.replicas.hand_over(),
-            )
-            .await;
+            let transfer = async {
+                flush_fills(&self.parts.refresher).await;
+                self.parts.replicas.hand_over().await;
+            };
+            within(LEADER_TRANSFER_TIMEOUT, "transferring leadership", transfer).await;
             self.end().await;
         };
         within(STOP_TIMEOUT, "shutdown", Box::pin(stop)).await;
@@ -355,11 +356,15 @@ impl Node {
         let stopped = join_all(servers.map(|server| server.stop(CLIENTS_TIMEOUT)));
         let origin_calls = self.parts.refresher.origin_calls();
         let mut clients = Box::pin(async { _ = tokio::join!(stopped, origin_calls.drained()) });
-        let refresh = within(
-            REFRESH_TIMEOUT,
-            "stopping background refresh",
-            self.parts.refresher.stop(),
-        );
+        let refresh = async {
+            flush_fills(&self.parts.refresher).await;
+            within(
+                REFRESH_TIMEOUT,
+                "stopping background refresh",
+                self.parts.refresher.stop(),
+            )
+            .await;
+        };
         match tokio::time::timeout(FETCH_GRACE, &mut clients).await {
             Ok(()) => refresh.await,
             Err(_) => _ = tokio::join!(clients, refresh),
@@ -853,6 +858,12 @@ fn warn_of_risks(config: &Config, engine: holdfast_raft::Engine) {
             "the data directory is on a network file system, which can lose acknowledged writes or stall this node; use a local disk or a block device"
         );
     }
+}
+
+/// Commits the responses that this node's proxies have served ahead of their commit.
+async fn flush_fills(refresher: &Refresher) {
+    let flush = async { _ = refresher.origin_calls().flush_own(&[]).await };
+    within(FILLS_TIMEOUT, "committing pending fills", flush).await;
 }
 
 async fn within(timeout: Duration, what: &str, step: impl Future<Output = ()>) {

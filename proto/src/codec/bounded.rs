@@ -44,6 +44,8 @@ pub(super) fn has_too_many_items<M: 'static>(mut input: &[u8]) -> bool {
         TypeId::of::<peer::StreamProposeRequest>(),
         TypeId::of::<peer::FetchRequest>(),
         TypeId::of::<peer::ReportReadsRequest>(),
+        TypeId::of::<peer::FlushFillsRequest>(),
+        TypeId::of::<peer::PurgeRequest>(),
     ];
     // A field takes at least two bytes.
     if input.len() <= 2 * PEER_FIELDS_MAX || !with_lists.contains(&TypeId::of::<M>()) {

@@ -134,6 +134,14 @@ impl Route {
         }
     }
 
+    /// Resolves once `leader` is no longer known as the shard's leader.
+    #[doc(hidden)]
+    pub async fn leader_is_gone(&self, leader: Leader) {
+        while self.leader() == Some(leader) {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
     /// Pauses briefly before a retry, while the holders are asked for news.
     pub async fn next_leader(&self, deadline: &Deadline) {
         if let Some(replica) = self.local() {

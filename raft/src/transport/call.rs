@@ -43,14 +43,15 @@ use holdfast_proto::{
         AcceptRequest, AcceptResponse, AppendRequest, AppendResponse, CallOriginRequest,
         CallOriginResponse, ChangeMemberRequest, ChangeMemberResponse, DrainRequest, DrainResponse,
         EndTurnRequest, EndTurnResponse, FetchRequest, FetchResponse, FindCursorRequest,
-        FindCursorResponse, ForwardSetRequest, ForwardSetResponse, Header, HelloRequest,
-        HelloResponse, JoinRequest, JoinResponse, PreVoteRequest, PreVoteResponse,
-        ProposeManyRequest, ProposeManyResponse, ProposeRequest, ProposeResponse, ReadIndexRequest,
-        ReadIndexResponse, ReadRequest, ReadResponse, ReplyHeader, ReportReadsRequest,
-        ReportReadsResponse, ReportRequest, ReportResponse, ReportUpstreamsRequest,
-        ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse, ShareTokenRequest,
-        ShareTokenResponse, SyncScriptsRequest, SyncScriptsResponse, TakeTurnRequest,
-        TakeTurnResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        FindCursorResponse, FlushFillsRequest, FlushFillsResponse, ForwardSetRequest,
+        ForwardSetResponse, Header, HelloRequest, HelloResponse, JoinRequest, JoinResponse,
+        PreVoteRequest, PreVoteResponse, ProposeManyRequest, ProposeManyResponse, ProposeRequest,
+        ProposeResponse, PurgeRequest, PurgeResponse, ReadIndexRequest, ReadIndexResponse,
+        ReadRequest, ReadResponse, ReplyHeader, ReportReadsRequest, ReportReadsResponse,
+        ReportRequest, ReportResponse, ReportUpstreamsRequest, ReportUpstreamsResponse,
+        ReportUsageRequest, ReportUsageResponse, ShareTokenRequest, ShareTokenResponse,
+        SyncScriptsRequest, SyncScriptsResponse, TakeTurnRequest, TakeTurnResponse,
+        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
         membership_service_client::MembershipServiceClient,
         redis_service_client::RedisServiceClient, refresh_service_client::RefreshServiceClient,
         replica_service_client::ReplicaServiceClient,
@@ -160,6 +161,8 @@ peer_rpcs! {
     ReadIndexRequest => ReadIndexResponse by ReplicaServiceClient::read_index over Control;
     QueryShardRequest => QueryShardResponse by FanoutServiceClient::query_shard over Fetch;
     ReportReadsRequest => ReportReadsResponse by RefreshServiceClient::report_reads over Fetch;
+    FlushFillsRequest => FlushFillsResponse by RefreshServiceClient::flush_fills over Fetch;
+    PurgeRequest => PurgeResponse by RefreshServiceClient::purge over Fetch;
     ReadRequest => ReadResponse by RefreshServiceClient::read over Fetch;
     ForwardSetRequest => ForwardSetResponse by RefreshServiceClient::forward_set over Fetch;
     ReportUpstreamsRequest => ReportUpstreamsResponse by RefreshServiceClient::report_upstreams over Fetch;
@@ -178,7 +181,7 @@ between_members! {
     AppendRequest VoteRequest PreVoteRequest TransferLeaderRequest ProposeRequest ProposeManyRequest
     ReadIndexRequest QueryShardRequest
     ReportReadsRequest ReadRequest ForwardSetRequest ReportUpstreamsRequest ReportUsageRequest
-    ShareTokenRequest TakeTurnRequest EndTurnRequest
+    ShareTokenRequest TakeTurnRequest EndTurnRequest FlushFillsRequest PurgeRequest
     FindCursorRequest SyncScriptsRequest
 }
 

@@ -434,7 +434,8 @@ impl Peers {
     }
 
     /// Returns the round-trip time to a peer, or zero if it was never measured.
-    pub(crate) fn round_trip(&self, peer: u64) -> Duration {
+    #[doc(hidden)]
+    pub fn round_trip(&self, peer: u64) -> Duration {
         self.round_trips.to(peer)
     }
 
@@ -506,7 +507,8 @@ impl Peers {
     }
 
     /// Returns true if both this node and the peer have a region, and the regions differ.
-    pub(crate) fn is_in_another_region(&self, id: u64) -> bool {
+    #[doc(hidden)]
+    pub fn is_in_another_region(&self, id: u64) -> bool {
         let region = |id| self.member(id).map(|member| member.region);
         let regions = region(self.identity.node_id).zip(region(id));
         regions.is_some_and(|(own, its)| own != its && !own.is_empty() && !its.is_empty())

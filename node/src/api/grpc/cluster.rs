@@ -163,10 +163,17 @@ impl ClusterServer {
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let (operation, v1::TransferLeaderRequest { to }) = authorized(request)?;
         let change = Box::pin(async {
+            self.flush_fills(&operation).await;
             let leader = self.replicas.transfer_leader(&to).await.map_err(failed)?;
             Ok(v1::TransferLeaderResponse { leader })
         });
         run_change(&self.replicas, &operation, change).await
+    }
+
+    /// Has the proxies' pending fills committed.
+    async fn flush_fills(&self, operation: &Operation) {
+        let calls = self.diagnosis.refresher().origin_calls();
+        Box::pin(calls.flush_prefix(b"", &operation.call().deadline)).await;
     }
 
     async fn drain(
@@ -191,6 +198,7 @@ impl ClusterServer {
     ) -> Result<Response<SaveSnapshotStream>, Status> {
         let (operation, v1::SaveSnapshotRequest {}) = authorized(request)?;
         let saved = async {
+            self.flush_fills(&operation).await;
             let parts = self.replicas.save_snapshot().map_err(not_saved)?;
             let part =
                 |ImagePart { data, size_bytes }| v1::SaveSnapshotResponse { data, size_bytes };

@@ -55,6 +55,7 @@ impl Cache {
         call: &Call,
     ) -> Result<v1::InspectResponse, Error> {
         let key = request.key.clone();
+        self.flush_fills(&key, call).await;
         let mut response = self.inspect_on_replica(request.clone(), call).await?;
         if let Some(own) = response.forecast.as_mut().filter(|it| !it.from_leader)
             && let Some(leaders) = Box::pin(self.leaders_forecast(key, call)).await

@@ -76,6 +76,7 @@ impl Cache {
         let options = ReadOptions::parse(ConsistencyParams::from(&request))?;
         let (router, fanout) = (self.router(), self.fanout());
         let peers = router.require_peers()?;
+        self.flush_fills(b"", call).await;
         let query = Query::Preview(v1::PreviewRequest {
             target: request.target,
             ..Default::default()

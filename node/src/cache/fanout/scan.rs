@@ -96,6 +96,9 @@ impl Cache {
     ) -> Result<ScanStream, Error> {
         let params = check(request)?;
         self.router().require_peers()?;
+        if params.from == params.prefix {
+            self.flush_fills(&params.prefix, call).await;
+        }
         let query = RowQuery {
             router: self.router().clone(),
             gate: self.gate().clone(),

@@ -171,6 +171,13 @@ impl AtomicReads {
         call: &Call,
     ) -> Result<v1::BatchGetResponse, Error> {
         let mut batch = self.reads.read_batch();
+        let has_proxies = !batch.rules.policy_set().node.proxies.is_empty();
+        if options.fetch.only_if_cached && hop == Hop::Allowed && has_proxies {
+            let calls = self.reads.refresher.origin_calls();
+            let keys = keys.iter().map(|key| &key[..]).collect();
+            Box::pin(calls.flush_keys(keys, &call.deadline)).await;
+            batch = self.reads.read_batch();
+        }
         let lookup = self.begin_attempt(&mut batch, keys, options, hop, call.principal())?;
         self.resume(batch, keys, lookup, call).await
     }

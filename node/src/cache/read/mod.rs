@@ -32,7 +32,7 @@ use std::sync::Arc;
 use arc_swap::Guard;
 use bytes::Bytes;
 use holdfast_proto::{Key, Revision, ShardId, Token, timeline::Millis, v1};
-use holdfast_raft::{InMemory, ReadPosition, ReadRequirement, Replica};
+use holdfast_raft::{InMemory, ReadPosition, ReadRequirement, Replica, View};
 
 pub(super) use self::forward::is_replaying;
 use self::{
@@ -75,6 +75,8 @@ pub(crate) struct ReadBatch {
     is_atomic: bool,
     /// See [`FetchOptions::is_repeat`].
     is_repeat: bool,
+    /// A Get that does not fetch first has the pending fills of a proxy's key committed.
+    flushes_fills: bool,
     pub(crate) preloaded: PreloadedKeys,
 }
 
@@ -92,6 +94,8 @@ pub(crate) enum PendingRead {
     ReadIndex(Key),
     /// A Get with `lease`, which may have to write to the log.
     Lease,
+    /// A Get of a proxy's key, whose lookup must follow the commit of pending fills.
+    Flush,
     /// A Get whose shard this node does not hold.
     Remote(RemoteGet),
 }
@@ -157,7 +161,42 @@ impl ReadPath {
         request: v1::GetRequest,
         call: &Call,
     ) -> Result<(v1::GetResponse, Provenance), Error> {
+        self.get_flushing(true, request, call).await
+    }
+
+    /// Like [`Self::get`], but leaves pending fills alone.
+    pub(crate) async fn get_committed(
+        &self,
+        request: v1::GetRequest,
+        call: &Call,
+    ) -> Result<(v1::GetResponse, Provenance), Error> {
+        self.get_flushing(false, request, call).await
+    }
+
+    /// Describes a proxy's pending fill as a stored entry.
+    pub(crate) fn answer_of_fill(&self, key: &Key, view: &View) -> v1::Answer {
+        let rules = self.rules.load();
+        let now = self
+            .router
+            .route(key)
+            .map_or(0, |route| self.router.time_of(route));
+        let view = rules.judge(key, view.clone(), now);
+        v1::Answer {
+            stored: true,
+            ..self
+                .evaluator
+                .stored_answer(key, &view, now, rules.policy(key))
+        }
+    }
+
+    async fn get_flushing(
+        &self,
+        flushes_fills: bool,
+        request: v1::GetRequest,
+        call: &Call,
+    ) -> Result<(v1::GetResponse, Provenance), Error> {
         let mut batch = self.brief_batch();
+        batch.flushes_fills = flushes_fills;
         let read = match self.lookup_get(&mut batch, &request)? {
             Lookup::Ready(answer) => {
                 return Ok((self.get_response(&batch, answer)?, Provenance::Cache));
@@ -202,6 +241,9 @@ impl ReadPath {
         }
         let key = batch.validate(request)?;
         let route = self.router.route_of(&key)?;
+        if request.only_if_cached && batch.flushes_fills && self.may_be_pending(batch, &key) {
+            return Ok(Lookup::Pending(PendingRead::Flush));
+        }
         let Some(replica) = route.local() else {
             return Ok(Lookup::Pending(batch.remote_get()));
         };
@@ -215,6 +257,11 @@ impl ReadPath {
         }
         let answer = self.lookup(batch, &replica, 0, key, false);
         Ok(batch.finish_get(answer, request))
+    }
+
+    fn may_be_pending(&self, batch: &ReadBatch, key: &[u8]) -> bool {
+        batch.rules.policy_set().proxy_of(key).is_some()
+            && self.refresher.origin_calls().may_be_pending(key)
     }
 
     /// Returns the answer for `key`, or leaves the key pending in its shard. `is_confirmed` means that
@@ -364,6 +411,7 @@ impl ReadBatch {
             remote: Vec::new(),
             is_atomic: false,
             is_repeat: false,
+            flushes_fills: true,
             preloaded: PreloadedKeys::default(),
         }
     }
@@ -372,6 +420,7 @@ impl ReadBatch {
     /// stay.
     pub(in crate::cache) fn begin_relayed(&mut self, value_bytes_max: u64) {
         self.is_repeat = value_bytes_max > UNRESERVED_BYTES as u64;
+        self.flushes_fills = false;
         self.shards.clear();
         if std::mem::take(&mut self.omits_watch_hints) {
             self.set_options(ReadOptions::default());
@@ -435,6 +484,7 @@ impl ReadBatch {
             remote: Vec::new(),
             is_atomic: false,
             is_repeat: self.is_repeat,
+            flushes_fills: false,
             rules: Guard::from_inner(self.rules.clone()),
             options: self.options.clone(),
             session: self.session.clone(),
@@ -480,7 +530,7 @@ impl PendingRead {
     fn pending(&self) -> impl Iterator<Item = &PendingKey> {
         let shards = match self {
             Self::Key(batch) => &batch.shards[..],
-            Self::ReadIndex(_) | Self::Lease | Self::Remote(_) => &[],
+            Self::ReadIndex(_) | Self::Lease | Self::Flush | Self::Remote(_) => &[],
         };
         shards.iter().flat_map(|shard| &shard.pending)
     }

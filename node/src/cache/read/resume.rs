@@ -48,11 +48,24 @@ impl ReadPath {
     /// Continues a Get that [`Self::lookup_get`] left pending.
     pub(crate) async fn resume_get(
         &self,
-        read: PendingRead,
+        mut read: PendingRead,
         request: &v1::GetRequest,
         call: &Call,
     ) -> Result<(v1::GetResponse, Provenance), Error> {
+        if matches!(read, PendingRead::Flush) {
+            let calls = self.refresher.origin_calls();
+            Box::pin(calls.flush_keys(vec![&request.key], &call.deadline)).await;
+            let mut batch = self.brief_batch();
+            batch.flushes_fills = false;
+            read = match self.lookup_get(&mut batch, request)? {
+                Lookup::Ready(answer) => {
+                    return Ok((self.get_response(&batch, answer)?, Provenance::Cache));
+                }
+                Lookup::Pending(read) => read,
+            };
+        }
         let (mut response, provenance) = match read {
+            PendingRead::Flush => return Err(missing_result()),
             PendingRead::Lease => (
                 Box::pin(self.get_leased(request, call)).await?,
                 Provenance::Cache,
@@ -124,7 +137,10 @@ impl ReadPath {
         for read in reads {
             let replica = match read {
                 PendingRead::ReadIndex(key) => self.router.route(key).and_then(Route::local),
-                PendingRead::Key(_) | PendingRead::Lease | PendingRead::Remote(_) => None,
+                PendingRead::Key(_)
+                | PendingRead::Lease
+                | PendingRead::Flush
+                | PendingRead::Remote(_) => None,
             };
             let Some(replica) = replica else {
                 return std::future::ready(false).boxed();

@@ -184,7 +184,7 @@ impl Cache {
         }
         let result = match read {
             Some(read) => Box::pin(self.reads().resume_get(read, request, call)).await,
-            None => Box::pin(self.reads().get(request.clone(), call)).await,
+            None => Box::pin(self.reads().get_committed(request.clone(), call)).await,
         };
         let answer = |(response, provenance)| relayed_answer(&get, response, provenance);
         reply(0, result.map(answer))

@@ -103,6 +103,14 @@ impl WritePath {
             Box::pin(pause::wait(pauses, deadline)).await;
         }
         let rules = self.rules.load_full();
+        if !rules.policy_set().node.proxies.is_empty() {
+            // The result says whether the key existed.
+            let keys = mutations
+                .iter()
+                .filter_map(|mutation| Some(&mutation.key()?[..]));
+            let (calls, keys) = (self.refresher.origin_calls(), keys.collect());
+            Box::pin(calls.flush_keys(keys, deadline)).await;
+        }
         let variants = variants::of_batch(&mutations, &rules);
         let mut results = if self.needs_leader_policies(&mutations, &rules)
             || mutations.iter().any(|write| self.needs_emulation(write))

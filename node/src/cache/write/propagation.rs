@@ -37,8 +37,13 @@ part! {
 }
 
 impl Propagation {
-    /// Returns the shards in which the replica that serves this node lacks what `token` requires.
-    pub(super) async fn wait_for(&self, token: &Token) -> Vec<ShardId> {
+    /// Waits for this node, and for the members whose ID `is_asked`. Returns the shards in which the replica that
+    /// serves this node lacks what `token` requires.
+    pub(super) async fn wait_for(
+        &self,
+        token: &Token,
+        is_asked: impl Fn(u64) -> bool,
+    ) -> Vec<ShardId> {
         let Ok(peers) = self.router.require_peers() else {
             return token.seen().map(|(shard, _)| shard).collect();
         };
@@ -53,6 +58,7 @@ impl Propagation {
             ..Default::default()
         };
         let mut others: Vec<u64> = peers.members().iter().map(|member| member.id).collect();
+        others.retain(|id| is_asked(*id));
         {
             let mut lagging = self.lagging.lock();
             lagging.retain(|_, until| clock.monotonic() < *until);

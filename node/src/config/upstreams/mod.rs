@@ -61,6 +61,7 @@ pub(super) const UPSTREAM: SectionKeys = SectionKeys {
         "rate_limit",
         "burst",
         "limits_per",
+        "fetch_from",
         "max_backlog",
         "breaker",
         "retry_after",
@@ -252,6 +253,8 @@ pub(super) fn upstreams(
             ("key", RetryAfterScope::Key),
         ];
         let retry_after = fields.choice("retry_after", &scopes);
+        let places = [("leader", false), ("region", true)];
+        let fetches_in_region = fields.choice("fetch_from", &places).unwrap_or(false);
         let has_timeout = fields.has("fetch_timeout");
         let has_max_concurrent = fields.has("max_concurrent");
         let has_breaker = fields.has("breaker");
@@ -263,6 +266,7 @@ pub(super) fn upstreams(
             has_rate_limit: limits.rate.is_some(),
             has_breaker,
             retry_after,
+            fetches_in_region,
         };
         declared.1.insert(name.clone(), declared.0.len());
         let name = Located { value: name, place };

@@ -87,6 +87,8 @@ pub(crate) struct ExplicitLimits {
     pub(crate) has_rate_limit: bool,
     pub(crate) has_breaker: bool,
     pub(crate) retry_after: Option<RetryAfterScope>,
+    /// `fetch_from: region` lifts the limit of one call per cluster.
+    pub(crate) fetches_in_region: bool,
 }
 
 impl ExplicitLimits {

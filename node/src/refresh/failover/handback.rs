@@ -1,32 +1,38 @@
-//! Hands what a node learned in failover mode to the returning leader.
+//! Hands the overlay entries that no leader commits to the present one.
 //!
 //! ```text
-//! overlay entry ─► committed as a stale value, or as a deletion ─► fenced: the key counts as superseded
+//! overlay entry ─► committed as a value, or as a deletion ─► fenced: the key counts as superseded
 //! superseded or notified key ─► invalidated, unless it has changed since
 //! ```
-//! A value is stale because another node may have seen a later one. Its commit is that of a fetch
-//! which began at the overlay entry's revision, so apply discards it after any later write or delete.
-//! Leaders of every release accept these commands.
+//! A value is stale because another node may have seen a later one. Only a proxy's response keeps its
+//! lifetime, as in any HTTP cache. Its commit is that of a fetch which began at the overlay entry's
+//! revision, so apply discards it after any later write or delete. Leaders of every release accept these
+//! commands.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::{
-    Feature, Key, Revision,
+    Feature, Key, Revision, ShardId,
     peer::{self, command::Op, commit_fetch, outcome},
     timeline::{FOREVER, Millis, Phase},
     v1::txn_compare::Condition,
 };
-use holdfast_raft::{Replica, ScanContent, View};
+use holdfast_raft::{InMemory, Leader, Replica, ScanContent, View};
 
-use super::{CHECK_INTERVAL, Failover, outdated::Observation, overlay::Owner};
+use super::{
+    CHECK_INTERVAL, Committer, Failover, PendingFill, outdated::Observation, overlay::Owner,
+};
+use crate::policy::millis;
 use crate::refresh::{COMMIT_TIMEOUT, ReadTracker, commit, covering_prefixes, invalidate_if};
 
 /// Maximum concurrent commands, which are batched into shared commits.
 const CONCURRENT_COMMANDS: usize = 256;
 const PAGE_ROWS: usize = 4_096;
-/// The pause after a handback that failed.
+/// The pause after a handback that failed, and between two sweeps of the overlay.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+type Fills = Vec<(Key, Arc<PendingFill>)>;
 
 pub(crate) struct Handback<'a> {
     pub(in crate::refresh) failover: &'a Failover,
@@ -35,53 +41,99 @@ pub(crate) struct Handback<'a> {
 }
 
 impl Handback<'_> {
-    /// Hands back each shard that has left failover mode.
+    /// Hands back each shard that has a leader again.
     pub(crate) async fn run(&self) {
         let Failover { node, overlay, .. } = self.failover;
+        let mut reconfigured = node.reconfigured.subscribe();
         loop {
-            if !self.failover.has_outage() {
-                self.failover.outage_noted.notified().await;
+            if !self.failover.has_outage() && overlay.is_empty() {
+                self.failover.work_added.notified().await;
             }
-            let (held, mut handbacks) = (node.replicas.held(), Vec::new());
+            let held = node.replicas.held();
             self.abandon_outages_except(&held);
-            for replica in held.iter() {
+            let mut orphans = self.sweep(&held);
+            let mut handbacks = Vec::new();
+            for replica in held.iter().filter(|replica| replica.leader().is_some()) {
                 let shard = replica.shard();
                 let has_outage = self.failover.outdated.read().outages.contains_key(&shard);
-                if has_outage && replica.leader().is_some() {
-                    handbacks.push(self.hand_back(replica));
+                let fills = orphans.remove(&shard).unwrap_or_default();
+                if has_outage || !fills.is_empty() {
+                    handbacks.push(self.hand_back(replica, fills, has_outage));
                 }
             }
             let has_failed = join_all(handbacks).await.contains(&None);
-            node.metrics.failover_overlay_bytes(overlay.bytes());
-            let pause = if has_failed {
-                RETRY_PAUSE
+            node.metrics
+                .failover_overlay_bytes(overlay.leaderless_bytes());
+            if has_failed {
+                tokio::time::sleep(RETRY_PAUSE).await;
             } else {
-                CHECK_INTERVAL
-            };
-            tokio::time::sleep(pause).await;
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                let _ = tokio::time::timeout(RETRY_PAUSE, reconfigured.changed()).await;
+            }
         }
     }
 
-    /// Drops the results of the shards that have moved away. As after a crash, they are not handed back.
+    /// Drops the records of the shards that have moved away. As after a crash, they are not handed back.
     fn abandon_outages_except(&self, held: &[Arc<Replica>]) {
         let is_held = |shard| held.iter().any(|replica| replica.shard() == shard);
         let mut outdated = self.failover.outdated.write();
-        let outages = outdated.outages.len();
         outdated.outages.retain(|&shard, _| is_held(shard));
-        if outdated.outages.len() < outages {
-            self.failover.publish_outages(&outdated);
-            drop(outdated);
-            self.failover.overlay.retain_shards(is_held);
+        self.failover.publish_outages(&outdated);
+    }
+
+    /// Drops the entries that their leader is done with, and those of the shards that have moved away. Returns the
+    /// entries to hand back.
+    fn sweep(&self, held: &[Arc<Replica>]) -> BTreeMap<ShardId, Fills> {
+        let Failover { node, overlay, .. } = self.failover;
+        let now = node.clock.monotonic();
+        let rules = node.rules.load();
+        let purging = self.failover.purging.lock().clone();
+        let led = held
+            .iter()
+            .map(|replica| (replica.shard(), (replica, replica.leader())));
+        let led = BTreeMap::from_iter(led);
+        let mut orphans = BTreeMap::<ShardId, Fills>::new();
+        // A node that is cut off has a full overlay, and a sweep blocks its readers.
+        if led.values().all(|(_, leader)| leader.is_none()) {
+            return orphans;
         }
+        overlay.retain(|key, entry| {
+            let Owner::Replica(shard) = entry.owner else {
+                return true;
+            };
+            let Some(&(replica, leader)) = led.get(&shard) else {
+                return false;
+            };
+            match (entry.committer, leader) {
+                (Committer::Leader { .. }, _) if is_stored(replica, key, &entry.fill.view) => false,
+                (Committer::Leader { term, until }, Some(leader)) if leader.term <= term => {
+                    now < until
+                }
+                (Committer::Call, _) | (_, None) => true,
+                _ if purging.contains_key(&shard) && rules.policy_set().proxy_of(key).is_some() => {
+                    true
+                }
+                _ => {
+                    orphans
+                        .entry(shard)
+                        .or_default()
+                        .push((key.clone(), entry.fill.clone()));
+                    true
+                }
+            }
+        });
+        orphans
     }
 
     /// Hands back one overlay entry ahead of its turn, for a reader that would otherwise depend on the
     /// upstream. Returns the revision of the stale value.
     pub(crate) async fn hand_back_key(&self, replica: &Replica, key: &Key) -> Option<Revision> {
         let owner = Owner::Replica(replica.shard());
-        let fetched_in = self.failover.overlay.get(owner, key)?.changed();
+        let own = self.failover.overlay.get(owner, key)?;
+        let own = (own.committer == Committer::Nobody).then_some(own.fill)?;
+        let fetched_in = own.view.changed();
         let term = replica.leader()?.term;
-        self.return_entry(replica, key, term).await;
+        self.return_entry(replica, key, &own, term).await;
         catch_up(replica).await?;
         let stored = replica.peek(key).await.ok()??;
         let is_returned = stored.changed() > fetched_in && stored.is_invalidated();
@@ -89,15 +141,13 @@ impl Handback<'_> {
     }
 
     /// Returns `None` if something is left to do. Every step may be repeated.
-    async fn hand_back(&self, replica: &Replica) -> Option<()> {
-        let shard = replica.shard();
+    async fn hand_back(&self, replica: &Replica, fills: Fills, has_outage: bool) -> Option<()> {
         catch_up(replica).await?;
         let leader = replica.leader()?;
-        let keys = self.failover.overlay.keys_of(shard);
-        for keys in keys.chunks(CONCURRENT_COMMANDS) {
-            let mut commits = Vec::with_capacity(keys.len());
-            for key in keys {
-                commits.push(self.return_entry(replica, key, leader.term));
+        for fills in fills.chunks(CONCURRENT_COMMANDS) {
+            let mut commits = Vec::with_capacity(fills.len());
+            for (key, fill) in fills {
+                commits.push(self.return_entry(replica, key, fill, leader.term));
             }
             join_all(commits).await;
             // A commit of an earlier term is fenced, so the next leader gets all entries again.
@@ -105,8 +155,19 @@ impl Handback<'_> {
                 return None;
             }
         }
-        self.failover.overlay.retain_shards(|other| other != shard);
         catch_up(replica).await?;
+        for (key, fill) in &fills {
+            self.failover.overlay.release(key, fill, None);
+        }
+        if has_outage {
+            self.end_outage(replica, leader).await?;
+        }
+        Some(())
+    }
+
+    /// Invalidates the stored entries that this node knows to be outdated.
+    async fn end_outage(&self, replica: &Replica, leader: Leader) -> Option<()> {
+        let shard = replica.shard();
         self.invalidate_superseded(replica).await?;
         self.invalidate_outdated(replica).await?;
         // This node's reads rely on the record until its replica has the invalidations.
@@ -124,20 +185,26 @@ impl Handback<'_> {
     }
 
     /// Commits an overlay entry. If it is refused, the entry that it differs from counts as superseded.
-    async fn return_entry(&self, replica: &Replica, key: &Key, term: u64) {
-        let has_policy = self.failover.node.rules.load().policy(key).is_some();
-        let owner = Owner::Replica(replica.shard());
-        let Some(own) = self.failover.overlay.get(owner, key).filter(|_| has_policy) else {
+    async fn return_entry(&self, replica: &Replica, key: &Key, fill: &PendingFill, term: u64) {
+        let rules = self.failover.node.rules.load_full();
+        if rules.policy(key).is_none() {
             return;
-        };
+        }
         let Ok(stored) = replica.peek(key).await else {
             return;
         };
-        let revision = own.changed();
+        let own = self
+            .failover
+            .with_known_changes(replica, key, fill.view.clone());
+        let is_response = rules.policy_set().proxy_of(key).is_some();
+        // The change feed may not reach back far enough, so apply has the last word.
+        let fence = is_response.then(|| fill.fence(replica, key)).flatten();
+        let revision = fence.unwrap_or(own.changed());
+        let transit = self.failover.node.time_to_leader(replica);
         if stored
             .as_ref()
             .is_none_or(|stored| stored.changed() <= revision)
-            && let Some(result) = stale_result(replica, &own, stored.as_ref())
+            && let Some(result) = result_of(replica, &own, stored.as_ref(), is_response, transit)
         {
             let op = Op::CommitFetch(peer::CommitFetch {
                 key: key.clone().into(),
@@ -147,7 +214,11 @@ impl Handback<'_> {
                 fetched_by: replica.node_id(),
             });
             if matches!(write(replica, op).await, Some(outcome::Result::Done(_))) {
-                if stored.is_some() {
+                if is_response {
+                    // Otherwise the end of the outage would invalidate it.
+                    self.failover.forget_superseded(replica.shard(), key);
+                }
+                if stored.is_some() && (!is_response || own.phase(replica.now()) == Phase::Stale) {
                     self.reads.refresh_on_leader(key);
                 }
                 return;
@@ -271,31 +342,57 @@ async fn write(replica: &Replica, op: Op) -> Option<outcome::Result> {
     }
 }
 
-/// Returns the result that stores the overlay's entry `own` as stale, if that improves on `stored`.
-fn stale_result(
+/// Returns whether the replica has applied the commit of a leader's fill.
+fn is_stored(replica: &Replica, key: &Key, own: &View) -> bool {
+    matches!(replica.in_memory(key), InMemory::Found(stored)
+        if stored.changed() > own.changed() && stored.content_hash() == own.content_hash())
+}
+
+/// Returns the result that stores the overlay's entry `own`, if that improves on `stored`. It is stale unless it
+/// `keeps_lifetime`. It reaches the leader after `transit`.
+fn result_of(
     replica: &Replica,
     own: &View,
     stored: Option<&View>,
+    keeps_lifetime: bool,
+    transit: Duration,
 ) -> Option<commit_fetch::Result> {
     let Some(value) = own.value() else {
         let deletes = stored.is_some_and(|stored| !stored.is_negative())
             && replica.supports(Feature::Directives);
         return deletes.then(|| commit_fetch::Result::Withdrawn(peer::Withdrawn::default()));
     };
-    let (now, times) = (replica.now(), own.timeline());
+    let (now, times) = (replica.now() + millis(transit), own.timeline());
     // The stale windows start again at the commit, so they lose the time that has already passed.
     let overdue = now.saturating_sub(times.fresh_until);
     let left = |window: Millis| match window {
         FOREVER => FOREVER,
         window => window.saturating_sub(overdue),
     };
-    let lifetime = peer::Lifetime {
+    let mut lifetime = peer::Lifetime {
         stale_while_revalidate_ms: left(times.stale_while_revalidate),
         stale_if_error_ms: left(times.stale_if_error),
         keep_ms: times.keep,
         ..peer::Lifetime::default()
     };
-    if lifetime.stale_while_revalidate_ms == 0 && lifetime.stale_if_error_ms == 0 {
+    if keeps_lifetime && !own.is_invalidated() {
+        let since_fetch = |at: Millis| match at {
+            FOREVER => FOREVER,
+            at => at.saturating_sub(times.fetched_at),
+        };
+        lifetime.fresh_ms = if now < times.fresh_until {
+            since_fetch(times.fresh_until)
+        } else {
+            0
+        };
+        lifetime.refresh_after_ms = since_fetch(times.refresh_at);
+        // An entry that is due at its commit would count as invalidated.
+        lifetime.min_refresh_interval_ms = 1;
+    }
+    if lifetime.fresh_ms == 0
+        && lifetime.stale_while_revalidate_ms == 0
+        && lifetime.stale_if_error_ms == 0
+    {
         return None;
     }
     let (lifetime, took_ms) = (Some(lifetime), now.saturating_sub(times.fetched_at));

@@ -2,8 +2,10 @@
 //!
 //! Its flights share the queues, limits and backoff of a leader's. Their results go to an in-memory
 //! overlay instead of the log, and so do the circuit breaker's verdicts. An overlay entry hides the
-//! stored one only while the mode lasts and the shard stays at the revision of its fetch, so it never
-//! hides a later write. When a leader returns, the node hands its results back.
+//! stored one only while the mode lasts and its key has no newer change, so it never hides a later
+//! write. When a leader returns, the node hands its results back.
+//!
+//! The overlay also holds the proxies' [pending fills](pending), which need no failover mode.
 //!
 //! A shard that the node does not hold enters the mode after as long without a response from a holder.
 //! Its reads and flights then run on a [stand-in](NodeContext::stand_in). Their results belong to that
@@ -13,22 +15,25 @@ pub(super) mod handback;
 mod notices;
 mod outdated;
 mod overlay;
+mod pending;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     io,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
-use holdfast_proto::Key;
+use holdfast_proto::{Key, Revision, ShardId};
 use holdfast_raft::{Replica, View, task};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+pub(super) use self::overlay::Committer;
+pub(crate) use self::overlay::PendingFill;
 use self::{
     outdated::OutdatedEntries,
-    overlay::{Overlay, Owner},
+    overlay::{Overlaid, Overlay, Owner},
 };
 use super::{Breakers, FetchQueues, NodeContext, context::UnheldOutage};
 
@@ -48,7 +53,12 @@ pub(crate) struct Failover {
     outdated: RwLock<OutdatedEntries>,
     /// Whether `outdated` has an outage, so that other reads take no lock.
     has_outage: AtomicBool,
-    outage_noted: Notify,
+    /// Wakes the handback.
+    work_added: Notify,
+    /// For each shard: the last monotonic time at which its replica was cut off, and its revision then.
+    cuts: Mutex<HashMap<ShardId, (Duration, Revision)>>,
+    /// For each shard, the number of tasks that retry its purges.
+    purging: Mutex<HashMap<ShardId, usize>>,
 }
 
 impl Failover {
@@ -58,7 +68,9 @@ impl Failover {
             overlay: Overlay::default(),
             outdated: RwLock::default(),
             has_outage: AtomicBool::new(false),
-            outage_noted: Notify::new(),
+            work_added: Notify::new(),
+            cuts: Mutex::default(),
+            purging: Mutex::default(),
         }
     }
 
@@ -68,7 +80,7 @@ impl Failover {
         if let Some(route) = self.node.stands_in_for(replica, key) {
             let owner = Owner::Unheld(self.node.unheld_outage(route)?);
             // The stand-in's writes are to other keys, so the entry is current at each of its revisions.
-            let view = self.overlay.get(owner, key)?;
+            let view = self.overlay.get(owner, key)?.fill.view.clone();
             let view = view.changed_in(replica.applied().revision);
             return Some(match self.notified_since(replica, key, &view) {
                 Some(at) => view.invalidated(at),
@@ -78,9 +90,7 @@ impl Failover {
         if !self.node.is_failing_over(replica) {
             return None;
         }
-        let view = self.overlay.get(Owner::Replica(replica.shard()), key)?;
-        (view.changed() == replica.applied().revision)
-            .then(|| self.with_known_changes(replica, key, view))
+        Some(self.pending(replica, key)?.view.clone())
     }
 
     /// Returns the entry that a flight of `term` would replace.
@@ -103,6 +113,12 @@ impl Failover {
         }
     }
 
+    /// Returns a shard's revision at the end of its last cut, if that was less than `within` ago.
+    pub(super) fn recent_cut(&self, shard: ShardId, within: Duration) -> Option<Revision> {
+        let (at, revision) = *self.cuts.lock().get(&shard)?;
+        (self.node.clock.monotonic() < at + within).then_some(revision)
+    }
+
     /// Returns whether this node may still run a flight of `term`.
     pub(super) fn may_fetch_in(&self, replica: &Replica, key: &Key, term: u64) -> bool {
         if term == NO_TERM {
@@ -112,17 +128,44 @@ impl Failover {
         }
     }
 
-    /// Puts an entry into the overlay. Returns false if it is larger than the whole overlay.
-    pub(super) fn put_in_overlay(&self, replica: &Replica, key: &Key, view: View) -> bool {
-        let (overlay, revision) = (&self.overlay, view.changed());
-        let insert = |owner| overlay.insert(owner, key, view, self.overlay_bytes_max());
+    /// Puts an entry that was fetched without a leader into the overlay. Returns false if it is larger than
+    /// the whole overlay.
+    pub(super) fn put_in_overlay(
+        &self,
+        replica: &Replica,
+        key: &Key,
+        fill: Arc<PendingFill>,
+    ) -> bool {
+        let revision = fill.view.changed();
+        let insert = |owner| self.insert(owner, key, fill, Committer::Nobody);
         if let Some(route) = self.node.stands_in_for(replica, key) {
             let outage = self.node.unheld_outage(route);
             return outage.map(Owner::Unheld).is_none_or(insert);
         }
         let is_kept = insert(Owner::Replica(replica.shard()));
         // Last, so that an entry that arrives just after its shard's handback gets another.
-        self.note_outage(replica, revision);
+        if self.node.is_failing_over(replica) {
+            self.note_outage(replica, revision);
+        }
+        is_kept
+    }
+
+    fn insert(
+        &self,
+        owner: Owner,
+        key: &Key,
+        fill: Arc<PendingFill>,
+        committer: Committer,
+    ) -> bool {
+        let overlaid = Overlaid {
+            owner,
+            committer,
+            fill,
+        };
+        let is_kept = self.overlay.insert(key, overlaid, self.overlay_bytes_max());
+        if committer != Committer::Call {
+            self.work_added.notify_one();
+        }
         is_kept
     }
 
@@ -138,7 +181,7 @@ impl Failover {
         // The readers of the other outages start their flights again.
         let leader = self.node.replicas.first().and_then(|first| first.leader());
         queues.end_flights(0, leader.filter(|it| it.is_self).map(|it| it.term));
-        self.overlay.retain(|owner| match owner {
+        self.overlay.retain(|_, entry| match entry.owner {
             Owner::Replica(_) => true,
             Owner::Unheld(outage) => lasting.contains(&outage),
         });
@@ -160,6 +203,10 @@ impl Failover {
                 lacks_leader |= replica.watch_leader().borrow().is_none();
                 replica.set_leader_wait(delay);
                 let revision = replica.applied().revision;
+                if replica.cut_off_for().is_some() {
+                    let now = self.node.clock.monotonic();
+                    self.cuts.lock().insert(replica.shard(), (now, revision));
+                }
                 if self.node.is_failing_over(replica) {
                     self.note_outage(replica, revision);
                     active.insert(replica.shard());
@@ -189,7 +236,7 @@ impl Failover {
             if active.is_empty() {
                 breakers.clear_kept_verdicts();
             }
-            let bytes = self.overlay.bytes();
+            let bytes = self.overlay.leaderless_bytes();
             self.node.metrics.failover_overlay_bytes(bytes);
             if !lacks_leader && active.is_empty() {
                 tokio::select! {

@@ -163,6 +163,15 @@ impl Failover {
         }
     }
 
+    /// Undoes [`Self::note_superseded`], once the entry has been replaced.
+    pub(super) fn forget_superseded(&self, shard: ShardId, key: &Key) {
+        if let Some(outage) = self.outdated.write().outages.get_mut(&shard)
+            && let Some(&seen) = outage.superseded.get(key)
+        {
+            outage.remove(key, seen);
+        }
+    }
+
     /// Records that the shard was in failover mode at `revision`.
     pub(super) fn note_outage(&self, replica: &Replica, revision: Revision) {
         let unheard = replica.leaderless_for().max(replica.lag());
@@ -179,7 +188,7 @@ impl Failover {
         });
         outage.revision = outage.revision.max(revision);
         self.publish_outages(&outdated);
-        self.outage_noted.notify_one();
+        self.work_added.notify_one();
     }
 
     /// Updates `has_outage`, while the caller holds the write lock.

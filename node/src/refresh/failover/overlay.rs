@@ -1,22 +1,30 @@
-//! The entries that this node fetched without a leader: in memory, bounded in bytes, and evicted in
+//! The entries that this node serves although the log lacks them: in memory, bounded in bytes, and evicted in
 //! CLOCK order.
 
 use std::{
-    collections::{HashMap, VecDeque},
-    sync::atomic::{AtomicBool, Ordering},
+    collections::{BTreeMap, HashMap},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
-use holdfast_proto::{Key, ShardId};
-use holdfast_raft::View;
+use holdfast_proto::{Key, Revision, ShardId};
+use holdfast_raft::{Replica, View};
 use parking_lot::RwLock;
 
-use crate::refresh::context::UnheldOutage;
+use crate::refresh::{ROUNDING_MS, context::UnheldOutage};
 
 /// An entry's record and its slots in both tables, which may be half empty.
 const ENTRY_OVERHEAD_BYTES: usize = 640;
 
 #[derive(Default)]
-pub(super) struct Overlay(RwLock<OverlayTable>);
+pub(super) struct Overlay {
+    table: RwLock<OverlayTable>,
+    /// Spares readers the lock while the table is empty.
+    is_used: AtomicBool,
+}
 
 /// The replica or shard outage that an overlay entry belongs to. Entries are visible only to their owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,101 +33,187 @@ pub(super) enum Owner {
     Unheld(UnheldOutage),
 }
 
+/// A fetch's result that is not committed yet.
+pub(crate) struct PendingFill {
+    /// It counts as changed at the revision at which the fetch began.
+    pub(crate) view: View,
+    /// The monotonic time at which this node's fetch began, or zero for another node's.
+    pub(crate) began: Duration,
+    /// The key is known to have no newer change up to this revision.
+    valid_until: AtomicU64,
+}
+
+/// Who commits an overlay entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::refresh) enum Committer {
+    /// There was no leader, so the entry is handed back to the next.
+    Nobody,
+    /// The call on this node that has fetched it.
+    Call,
+    /// The leader of a term, which has done so or given up by the monotonic time `until`.
+    Leader { term: u64, until: Duration },
+}
+
 #[derive(Default)]
 struct OverlayTable {
     entries: HashMap<Key, OverlayEntry>,
-    /// Each key once; the next candidate for eviction is first.
-    order: VecDeque<Key>,
+    /// The next candidate for eviction is first.
+    order: BTreeMap<u64, Key>,
+    last_position: u64,
     bytes: usize,
+    /// The part of `bytes` that no leader has got.
+    leaderless_bytes: usize,
+}
+
+#[derive(Clone)]
+pub(super) struct Overlaid {
+    pub(super) owner: Owner,
+    pub(super) committer: Committer,
+    pub(super) fill: Arc<PendingFill>,
 }
 
 struct OverlayEntry {
-    owner: Owner,
-    view: View,
+    overlaid: Overlaid,
     bytes: usize,
+    position: u64,
     /// Whether it was read since eviction last passed it.
     is_read: AtomicBool,
 }
 
+impl PendingFill {
+    pub(in crate::refresh) fn new(view: View, began: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            valid_until: AtomicU64::new(view.changed()),
+            view,
+            began,
+        })
+    }
+
+    /// Returns a revision at which the fill may replace the key's entry, or `None` if the key has had a newer
+    /// change. The commit of an older fill is no such change.
+    pub(in crate::refresh) fn fence(&self, replica: &Replica, key: &Key) -> Option<Revision> {
+        let applied = replica.applied().revision;
+        let mut revision = self.valid_until.load(Ordering::Relaxed);
+        if revision < applied {
+            let tags = self.view.tags().to_vec();
+            let is_older = |other: &View| self.is_newer_than(other);
+            revision = replica.unchanged_except_until(key, &tags, revision, is_older);
+            self.valid_until.fetch_max(revision, Ordering::Relaxed);
+        }
+        (revision >= applied).then_some(revision)
+    }
+
+    fn is_newer_than(&self, other: &View) -> bool {
+        other.timeline().fetched_at + ROUNDING_MS < self.view.timeline().fetched_at
+            && other.content_hash() != self.view.content_hash()
+    }
+}
+
 impl Overlay {
-    pub(super) fn get(&self, owner: Owner, key: &Key) -> Option<View> {
-        let table = self.0.read();
-        let entry = table.entries.get(key).filter(|it| it.owner == owner)?;
+    pub(super) fn get(&self, owner: Owner, key: &Key) -> Option<Overlaid> {
+        if self.is_empty() {
+            return None;
+        }
+        let table = self.table.read();
+        let entry = table.entries.get(key)?;
         entry.is_read.store(true, Ordering::Relaxed);
-        Some(entry.view.clone())
+        (entry.overlaid.owner == owner).then(|| entry.overlaid.clone())
     }
 
     /// Adds or replaces an entry, and evicts down to `bytes_max`. Returns false, and changes nothing,
     /// if the entry alone is larger.
-    pub(super) fn insert(&self, owner: Owner, key: &Key, view: View, bytes_max: usize) -> bool {
-        let bytes = size_of_entry(key, &view);
+    pub(super) fn insert(&self, key: &Key, overlaid: Overlaid, bytes_max: usize) -> bool {
+        let bytes = size_of_entry(key, &overlaid.fill.view);
         if bytes > bytes_max {
             return false;
         }
+        let mut table = self.table.write();
+        table.remove(key);
         let entry = OverlayEntry {
-            owner,
-            view,
+            overlaid,
             bytes,
+            position: 0,
             is_read: AtomicBool::new(true),
         };
-        let mut table = self.0.write();
-        table.bytes += bytes;
-        match table.entries.insert(key.clone(), entry) {
-            Some(replaced) => table.bytes -= replaced.bytes,
-            None => table.order.push_back(key.clone()),
-        }
+        table.push(key.clone(), entry);
         table.evict_down_to(bytes_max);
+        self.is_used.store(true, Ordering::Release);
         true
     }
 
-    /// Returns a shard's keys in eviction order.
-    pub(super) fn keys_of(&self, shard: ShardId) -> Vec<Key> {
-        let table = self.0.read();
-        let is_own = |key: &&Key| {
-            table
-                .entries
-                .get(*key)
-                .is_some_and(|entry| entry.owner == Owner::Replica(shard))
-        };
-        table.order.iter().filter(is_own).cloned().collect()
+    /// Removes a fill, unless another has replaced it. With a `committer`, it stays for that one instead.
+    pub(super) fn release(&self, key: &Key, fill: &Arc<PendingFill>, committer: Option<Committer>) {
+        let mut table = self.table.write();
+        let is_same = |entry: &OverlayEntry| Arc::ptr_eq(&entry.overlaid.fill, fill);
+        if table.entries.get(key).is_some_and(is_same)
+            && let Some((key, mut entry)) = table.remove(key)
+            && let Some(committer) = committer
+        {
+            entry.overlaid.committer = committer;
+            table.push(key, entry);
+        }
+        self.is_used.store(table.bytes > 0, Ordering::Release);
     }
 
-    /// Drops the entries of the replicas of all other shards.
-    pub(super) fn retain_shards(&self, is_kept: impl Fn(ShardId) -> bool) {
-        self.retain(|owner| !matches!(owner, Owner::Replica(shard) if !is_kept(shard)));
+    /// Drops all other entries, and releases their memory.
+    pub(super) fn retain(&self, mut is_kept: impl FnMut(&Key, &Overlaid) -> bool) {
+        let mut table = self.table.write();
+        let keys = table.order.values();
+        let dropped = keys.filter(|key| !is_kept(key, &table.entries[*key].overlaid));
+        for key in Vec::from_iter(dropped.cloned()) {
+            table.remove(&key);
+        }
+        let length = table.entries.len();
+        table.entries.shrink_to(length * 2);
+        self.is_used.store(table.bytes > 0, Ordering::Release);
     }
 
-    /// Drops the entries of all other owners, and releases their memory.
-    pub(super) fn retain(&self, is_kept: impl Fn(Owner) -> bool) {
-        let mut table = self.0.write();
-        let OverlayTable {
-            entries,
-            order,
-            bytes,
-        } = &mut *table;
-        entries.retain(|_, entry| is_kept(entry.owner));
-        order.retain(|key| entries.contains_key(key));
-        *bytes = entries.values().map(|entry| entry.bytes).sum();
-        entries.shrink_to_fit();
-        order.shrink_to_fit();
+    pub(super) fn is_empty(&self) -> bool {
+        !self.is_used.load(Ordering::Acquire)
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.0.read().bytes
+    /// Returns the size of the entries that were fetched without a leader.
+    pub(super) fn leaderless_bytes(&self) -> usize {
+        self.table.read().leaderless_bytes
     }
 }
 
 impl OverlayTable {
+    fn push(&mut self, key: Key, mut entry: OverlayEntry) {
+        self.last_position += 1;
+        entry.position = self.last_position;
+        self.bytes += entry.bytes;
+        self.leaderless_bytes += entry.leaderless_bytes();
+        self.order.insert(entry.position, key.clone());
+        self.entries.insert(key, entry);
+    }
+
+    fn remove(&mut self, key: &Key) -> Option<(Key, OverlayEntry)> {
+        let (key, entry) = self.entries.remove_entry(key)?;
+        self.order.remove(&entry.position);
+        self.bytes -= entry.bytes;
+        self.leaderless_bytes -= entry.leaderless_bytes();
+        Some((key, entry))
+    }
+
     fn evict_down_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max
-            && let Some(key) = self.order.pop_front()
+            && let Some((_, key)) = self.order.pop_first()
+            && let Some((key, entry)) = self.remove(&key)
         {
-            let take_read = |entry: &OverlayEntry| entry.is_read.swap(false, Ordering::Relaxed);
-            if self.entries.get(&key).is_some_and(take_read) {
-                self.order.push_back(key);
-            } else if let Some(evicted) = self.entries.remove(&key) {
-                self.bytes -= evicted.bytes;
+            if entry.is_read.swap(false, Ordering::Relaxed) {
+                self.push(key, entry);
             }
+        }
+    }
+}
+
+impl OverlayEntry {
+    fn leaderless_bytes(&self) -> usize {
+        if self.overlaid.committer == Committer::Nobody {
+            self.bytes
+        } else {
+            0
         }
     }
 }
@@ -135,8 +229,6 @@ fn size_of_entry(key: &Key, view: &View) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use holdfast_proto::peer::EntryRecord;
 
     use super::*;
@@ -146,12 +238,26 @@ mod tests {
     const BYTES_MAX: usize = 35_000;
 
     fn insert(overlay: &Overlay, shard: ShardId, name: &str, bytes: usize) -> bool {
+        overlay.insert(&key(name), entry(Owner::Replica(shard), bytes), BYTES_MAX)
+    }
+
+    fn entry(owner: Owner, bytes: usize) -> Overlaid {
         let view = View::with_value(&EntryRecord::default(), &vec![0; bytes]);
-        overlay.insert(Owner::Replica(shard), &key(name), view, BYTES_MAX)
+        Overlaid {
+            owner,
+            committer: Committer::Nobody,
+            fill: PendingFill::new(view, Duration::ZERO),
+        }
     }
 
     fn get(overlay: &Overlay, shard: ShardId, name: &str) -> Option<View> {
-        overlay.get(Owner::Replica(shard), &key(name))
+        Some(
+            overlay
+                .get(Owner::Replica(shard), &key(name))?
+                .fill
+                .view
+                .clone(),
+        )
     }
 
     #[test]
@@ -163,7 +269,7 @@ mod tests {
         for n in 0..2 {
             assert!(get(&overlay, 0, "hot").is_some());
             assert!(insert(&overlay, 0, &format!("new {n}"), 10_000));
-            assert!((30_000..=BYTES_MAX).contains(&overlay.bytes()));
+            assert!((30_000..=BYTES_MAX).contains(&overlay.leaderless_bytes()));
         }
         let is_kept = |name: &str| get(&overlay, 0, name).is_some();
         assert_eq!(
@@ -176,21 +282,37 @@ mod tests {
     fn oversized_value_leaves_the_old_one() {
         let overlay = Overlay::default();
         assert!(insert(&overlay, 0, "k", 100));
-        let bytes = overlay.bytes();
+        let bytes = overlay.leaderless_bytes();
         assert!(insert(&overlay, 0, "k", 200));
         assert!(!insert(&overlay, 0, "k", BYTES_MAX));
         assert_eq!(get(&overlay, 0, "k").unwrap().value_len(), 200);
-        assert_eq!(overlay.bytes(), bytes + 100);
+        assert_eq!(overlay.leaderless_bytes(), bytes + 100);
     }
 
     #[test]
     fn shards_are_dropped_separately() {
         let overlay = Overlay::default();
         assert!(insert(&overlay, 0, "a", 100) && insert(&overlay, 1, "b", 100));
-        overlay.retain_shards(|shard| shard == 1);
+        overlay.retain(|_, entry| entry.owner == Owner::Replica(1));
         assert!(get(&overlay, 0, "a").is_none() && get(&overlay, 1, "b").is_some());
-        overlay.retain_shards(|_| false);
-        assert_eq!(overlay.bytes(), 0);
+        overlay.retain(|_, _| false);
+        assert_eq!(overlay.leaderless_bytes(), 0);
+        assert!(overlay.is_empty());
+    }
+
+    #[test]
+    fn release_spares_a_newer_fill() {
+        let overlay = Overlay::default();
+        let [older, newer] = [100, 200].map(|bytes| entry(Owner::Replica(0), bytes));
+        for overlaid in [&older, &newer] {
+            assert!(overlay.insert(&key("k"), overlaid.clone(), BYTES_MAX));
+        }
+        overlay.release(&key("k"), &older.fill, None);
+        overlay.release(&key("k"), &newer.fill, Some(Committer::Call));
+        assert_eq!(get(&overlay, 0, "k").unwrap().value_len(), 200);
+        assert_eq!(overlay.leaderless_bytes(), 0);
+        overlay.release(&key("k"), &newer.fill, None);
+        assert!(overlay.is_empty());
     }
 
     #[test]
@@ -200,11 +322,9 @@ mod tests {
             Owner::Unheld(UnheldOutage { shard: 1, since })
         };
         let overlay = Overlay::default();
-        let view = View::with_value(&EntryRecord::default(), b"v");
-        assert!(overlay.insert(outage(5), &key("k"), view, BYTES_MAX));
-        assert!(get(&overlay, 1, "k").is_none() && overlay.keys_of(1).is_empty());
+        assert!(overlay.insert(&key("k"), entry(outage(5), 1), BYTES_MAX));
+        assert!(get(&overlay, 1, "k").is_none());
         assert!(overlay.get(outage(9), &key("k")).is_none());
-        overlay.retain_shards(|_| false);
         assert!(overlay.get(outage(5), &key("k")).is_some());
     }
 }

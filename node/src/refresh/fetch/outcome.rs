@@ -136,6 +136,8 @@ pub(crate) enum CommitOutcome {
     Unstored(FailureClass),
     /// The commit has failed, but its log entry may still be applied.
     Unknown,
+    /// A newer fill of the key has taken its place before it was proposed.
+    Replaced,
 }
 
 /// Encodes an outcome for a follower.

@@ -5,7 +5,11 @@
 
 use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
 
-use holdfast_proto::{Revision, timeline::Phase, v1::FailureClass};
+use holdfast_proto::{
+    Revision,
+    timeline::{Millis, Phase},
+    v1::FailureClass,
+};
 use holdfast_raft::Replica;
 use tracing::Instrument as _;
 
@@ -53,8 +57,8 @@ pub(super) enum Purpose {
         /// The caller cannot take the body as it arrives.
         needs_whole: bool,
         falls_back: bool,
-        /// The revision of the entry that the read has found, if the call is needless once that changes.
-        planned: Option<Option<Revision>>,
+        /// The stamp of the entry that the read has found, if the call is needless once that changes.
+        planned: Option<Option<(Revision, Millis)>>,
     },
     Refresh(Need, FetchReason),
 }
@@ -211,7 +215,7 @@ impl Purpose {
             return false;
         };
         stored.is_some_and(|stored| {
-            Some(stored.view.changed()) != planned
+            Some(stored.stamp()) != planned
                 && !stored.is_copy()
                 && stored.view.phase(replica.now()) == Phase::Fresh
         })

@@ -1,22 +1,23 @@
 //! Commits a call's response, in the order in which the key's calls have started.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
 use holdfast_proto::{
     Feature,
     peer::{ValuePatch, command::Op},
-    timeline::Phase,
 };
+use holdfast_raft::View;
+use tokio::sync::SemaphorePermit;
 
-use super::{Disposition, exchange::Exchange, fill::Call, turn::Turn};
+use super::{exchange::Exchange, fill::Call, turn::Turn};
 use crate::{
+    policy::ConfigVersion,
     refresh::{
-        BRIEF_WAIT, FetchOutcome, FetchReport, commit,
+        BRIEF_WAIT, FetchOutcome, FetchReport, ROUNDING_MS, catch_up, commit,
         failover::NO_TERM,
         fetch::flight::{
             attempt::FlightResult,
             call::{CallResult, CallTimes},
-            commit::COMMIT_WAIT_MIN,
         },
     },
     upstream::{
@@ -25,34 +26,18 @@ use crate::{
     },
 };
 
-impl Call<'_> {
-    /// Returns how long the readers wait for the commit.
-    pub(super) fn commit_wait(&self, disposition: Disposition) -> Duration {
-        let replica = &self.flight.replica;
-        let policy = self.rules.policy;
-        // Until the commit, other nodes serve the replaced response, and a read could go backwards.
-        let is_replaced_fresh = self
-            .live()
-            .is_some_and(|live| !live.is_copy() && live.view.phase(replica.now()) == Phase::Fresh);
-        if self.calls.fill_term(replica).is_none() {
-            Duration::ZERO
-        } else if is_replaced_fresh {
-            policy.hard_timeout
-        } else if disposition == Disposition::Copied {
-            Duration::ZERO
-        } else if disposition != Disposition::Unspecified {
-            // An outage must not bring back a response that its caller has seen withdrawn.
-            replica.pace().round_trip + policy.soft_timeout.max(BRIEF_WAIT)
-        } else {
-            replica.pace().round_trip + policy.soft_timeout.max(COMMIT_WAIT_MIN)
-        }
-    }
+/// A commit is repeated after a change of leader, or after an older fill has fenced it.
+const ATTEMPTS: usize = 3;
 
-    /// Commits in the order of the calls' starts. Without a `prepared` value, it deletes the entry.
+impl Call<'_> {
+    /// Commits in the order of the calls' starts. Without a `prepared` value, it deletes the entry. Without a
+    /// leader, the result stays in the overlay.
     pub(super) async fn commit(
         &mut self,
         exchange: &Exchange,
         prepared: Option<CallResult>,
+        responded_at: Duration,
+        room: Option<SemaphorePermit<'_>>,
         turn: Turn,
     ) -> FetchReport {
         let Self {
@@ -62,47 +47,63 @@ impl Call<'_> {
             ..
         } = *self;
         let replica = self.flight.replica.clone();
-        let responded_at = calls.node().clock.monotonic();
         // Reserve before releasing the slot, so that an origin that responds faster than a quorum commits
         // cannot fill the memory.
         let bytes = prepared.as_ref().map_or(0, CallResult::bytes);
-        let _room = queue.reserve_commit_budget(bytes).await;
+        let _room = match room {
+            Some(room) => Some(room),
+            None => queue.reserve_commit_budget(bytes).await,
+        };
         drop(turn);
-        claim
-            .fills
-            .newest
-            .fetch_max(self.position, Ordering::Relaxed);
         let _committing = claim.fills.committing.acquire().await;
-        let Some(term) = self.commit_term().await else {
-            return FetchOutcome::NotLeading.into();
-        };
-        let has_moved = self.skip_earlier_fills(exchange).await;
-        let prepared = prepared.and_then(|prepared| {
-            if has_moved {
-                self.prepare(exchange)
-            } else {
-                Some(prepared)
+        let mut response = prepared.unwrap_or_else(|| CallResult::withdrawal(self.times(exchange)));
+        let mut has_moved = self.skip_own_fills(exchange);
+        let mut next_term = self.commit_term().await;
+        let mut result = None;
+        for _ in 0..ATTEMPTS {
+            let Some(term) = next_term.filter(|_| !claim.fills.is_superseded(self.position)) else {
+                break;
+            };
+            // A patch or a revalidation must refer to the committed entry.
+            let is_unlogged = self
+                .stored
+                .as_ref()
+                .is_some_and(|stored| stored.pending.is_some());
+            if term != NO_TERM && (has_moved || is_unlogged) && !response.control.no_store {
+                Box::pin(self.prepare_again(exchange, &mut response)).await;
             }
-        });
-        let response = prepared.unwrap_or_else(|| CallResult::withdrawal(self.times(exchange)));
-        // A fill that no reader waits for may join a group.
-        let _reader = claim
-            .call
-            .has_readers()
-            .then(|| self.flight.reporter.waiter(|| {}));
-        let fill = async |term| {
+            // A fill that no reader waits for may join a group.
+            let reader = claim
+                .call
+                .has_readers()
+                .then(|| self.flight.reporter.waiter(|| {}));
+            // The leader counts the response's age from its own stamp.
+            let mut lead = calls.node().time_to_leader(&replica);
+            if response.commit_within.is_some() {
+                // Rounding must not move the fetch behind the reads of its pending fill.
+                lead += Duration::from_millis(ROUNDING_MS);
+            }
+            let responded_at = responded_at.saturating_sub(lead);
             let attempt = self.attempt(term);
-            attempt
+            result = attempt
                 .fill(&calls.flights, &response, responded_at, self.rules.all)
-                .await
-        };
-        let mut result = fill(term).await;
-        // A change of leader has dropped or fenced it. If it was applied after all, it fences its repetition.
-        if self.flight.committed().is_none()
-            && term != NO_TERM
-            && let Some(next) = self.commit_term().await.filter(|next| *next > term)
-        {
-            result = Box::pin(fill(next)).await;
+                .await;
+            drop(reader);
+            if self.flight.committed().is_some() || term == NO_TERM {
+                break;
+            }
+            // If the commit was applied after all, it fences its repetition.
+            next_term = self.commit_term().await;
+            let is_same_term = next_term == Some(term);
+            if is_same_term && replica.leads().is_none() {
+                // This replica may lack the fill that has fenced this one.
+                let _ = Box::pin(catch_up(&replica, BRIEF_WAIT)).await;
+            }
+            has_moved = self.skip_older_fills(&response);
+            if is_same_term && !has_moved {
+                break;
+            }
+            response.commit_within = None;
         }
         claim.fills.revisions.lock().extend(self.flight.committed());
         let Some(FlightResult { report, to_log }) = result else {
@@ -114,39 +115,76 @@ impl Call<'_> {
         report
     }
 
-    /// Returns the term to commit in, after a brief election, unless a later call has a response.
-    async fn commit_term(&self) -> Option<u64> {
+    /// Returns whether the result can be committed now, or kept in the overlay. Without a leader, version 1 keeps
+    /// it only in failover mode.
+    pub(super) fn can_keep(&self) -> bool {
         let replica = &self.flight.replica;
-        if self.calls.fill_term(replica).is_none() && replica.leader_lost_for().is_none() {
-            replica.some_leader(super::ELECTION_WAIT_MAX).await;
-        }
-        let term = self.calls.fill_term(replica);
-        term.filter(|_| !self.claim.fills.is_superseded(self.position))
+        self.rules.proxy.version >= ConfigVersion::V2
+            || self.calls.fill_term(replica) != NO_TERM
+            || self.calls.node().is_failing_over(replica)
     }
 
-    /// Moves the call's revision past the fills of earlier calls, as long as nothing else has changed the key.
-    /// Returns whether the stored entry has changed by that.
-    async fn skip_earlier_fills(&mut self, exchange: &Exchange) -> bool {
-        let Self { calls, claim, .. } = *self;
+    /// Returns the term to commit in. A result that cannot be kept without a leader waits for a brief election.
+    async fn commit_term(&self) -> Option<u64> {
         let replica = &self.flight.replica;
-        let fills = claim.fills.revisions.lock().clone();
-        let mut tags = self.policy_tags().unwrap_or_default();
-        tags.extend(fields::tags(&exchange.response.headers));
-        let mut revision = self.revision;
-        for fill in fills.into_iter().filter(|fill| *fill > self.revision) {
-            if replica.unchanged_until(&claim.key, &tags, revision) + 1 < fill {
-                break;
-            }
-            revision = fill;
+        if !self.can_keep() && replica.leader_lost_for().is_none() {
+            replica.some_leader(super::ELECTION_WAIT_MAX).await;
         }
-        if revision == self.revision {
+        self.can_keep().then(|| self.calls.fill_term(replica))
+    }
+
+    /// Moves the call's revision past the fills of this node's earlier calls, as long as nothing else has changed
+    /// the key. Returns whether there were any.
+    fn skip_own_fills(&mut self, exchange: &Exchange) -> bool {
+        let fills = self.claim.fills.revisions.lock().clone();
+        if fills.is_empty() {
             return false;
         }
-        self.revision = revision;
-        self.stored = calls
-            .stored_for(&claim.key, &claim.call.request, replica, &self.rules)
-            .await;
-        true
+        let began = self.revision;
+        let mut tags = self.policy_tags().unwrap_or_default();
+        tags.extend(fields::tags(&exchange.response.headers));
+        for fill in fills.into_iter().filter(|fill| *fill > began) {
+            let replica = &self.flight.replica;
+            if replica.unchanged_until(&self.claim.key, &tags, self.revision) + 1 < fill {
+                break;
+            }
+            self.revision = fill;
+        }
+        self.revision > began
+    }
+
+    /// Like [`Self::skip_own_fills`], for the older responses that other nodes have committed.
+    fn skip_older_fills(&mut self, response: &CallResult) -> bool {
+        let fetched_at = response.fetched_at();
+        let mut last = None;
+        let is_older = |other: &View| {
+            let is_older = other.timeline().fetched_at + ROUNDING_MS < fetched_at;
+            last = last.max(is_older.then(|| other.changed()));
+            is_older
+        };
+        let replica = &self.flight.replica;
+        replica.unchanged_except_until(&self.claim.key, &response.tags, self.revision, is_older);
+        self.revision = last.unwrap_or(self.revision);
+        last.is_some()
+    }
+
+    /// Builds the value again, from the entry that is committed now.
+    async fn prepare_again(&mut self, exchange: &Exchange, response: &mut CallResult) {
+        let (key, request) = (&self.claim.key, &self.claim.call.request);
+        let stored =
+            self.calls
+                .stored_for_as(None, key, request, &self.flight.replica, &self.rules);
+        self.stored = stored.await;
+        *response = match self.prepare(exchange) {
+            // The wait since the response is counted at the commit.
+            Some(prepared) => CallResult {
+                took: response.took,
+                answered_at: response.answered_at,
+                commit_within: response.commit_within,
+                ..prepared
+            },
+            None => CallResult::withdrawal(self.times(exchange)),
+        };
     }
 
     /// Builds the entry's new value. Returns `None` unless the response is to be stored, and fits.

@@ -39,6 +39,8 @@ pub(super) struct Exchange {
     pub(super) is_confirmation: bool,
     pub(super) times: ExchangeTimes,
     pub(super) source: u64,
+    /// This node has learned only during the call that another region has taken a write.
+    may_lack_write: bool,
 }
 
 impl Call<'_> {
@@ -49,6 +51,7 @@ impl Call<'_> {
         let (target, mut headers) = request.to_send(!self.purpose.is_alone());
         headers.extend(trace::headers());
         let revalidated = self.response_to_revalidate()?;
+        let written_in = self.written_in();
         let call = OriginCall {
             method: request.method(),
             target,
@@ -59,7 +62,7 @@ impl Call<'_> {
             read_ahead: READ_AHEAD,
             idle_timeout: proxy.idle_timeout,
             is_slow: self.calls.state().is_slow(&self.claim.key),
-            region: None,
+            region: written_in.as_deref(),
         };
         let clock = &self.calls.node().clock;
         let deadline = clock.deadline(self.rules.call_timeout());
@@ -78,6 +81,10 @@ impl Call<'_> {
             is_confirmation: origin.is_confirmation,
             times: origin.times,
             source: origin.source,
+            may_lack_write: self.written_in().is_some_and(|now| {
+                Some(&now) != written_in.as_ref()
+                    && Some(&*now) != http.region_among_several(origin.endpoint)
+            }),
         };
         if let Some((stored, _)) = revalidated.filter(|_| origin.is_confirmation) {
             exchange.response = stored.confirmed_by(exchange.response);
@@ -118,6 +125,13 @@ impl Call<'_> {
             judged?;
         }
         Ok(exchange)
+    }
+
+    /// Returns the region whose endpoint the call prefers, because it has taken the path's last write. A response
+    /// for one caller comes from that caller's region, as it would directly.
+    fn written_in(&self) -> Option<String> {
+        let is_local = self.purpose.is_alone() && !self.rules.proxy.limits.restrict_calls();
+        (!is_local).then(|| self.calls.state().written_in(&self.claim.key))?
     }
 
     /// Buffers a body that has not arrived with its head, while readers who can take it so stream it.
@@ -199,6 +213,7 @@ impl Call<'_> {
         let mut per_call = self.claim.call.request.per_call.keys();
         let is_late = self.elapsed() >= self.rules.http.fetch_timeout();
         match verdict {
+            Verdict::Store | Verdict::Copy if exchange.may_lack_write => Verdict::Relay,
             Verdict::Store | Verdict::Copy if is_late && self.may_be_long_poll(exchange) => {
                 Verdict::Relay
             }

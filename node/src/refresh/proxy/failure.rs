@@ -16,7 +16,6 @@ use crate::{
         Failure, FetchOutcome, FetchReport,
         breaker::{gate::BreakerPermit, hold::hold_if_requested, outage::Observation},
         commit,
-        failover::NO_TERM,
         fetch::flight::{attempt::FlightResult, call::CallFailure},
     },
     telemetry::metrics::upstream::CallOutcome,
@@ -207,9 +206,8 @@ impl<'a> Call<'a> {
     /// Starts the key's backoff, and replicates it in the background.
     fn back_off(&self, failure: CallFailure, cause: &str) -> FetchReport {
         let replica = self.flight.replica.clone();
-        let term = replica.leads().or_else(|| self.calls.fill_term(&replica));
-        let FlightResult { report, to_log } =
-            self.attempt(term.unwrap_or(NO_TERM)).failed(failure, cause);
+        let term = self.calls.fill_term(&replica);
+        let FlightResult { report, to_log } = self.attempt(term).failed(failure, cause);
         if let Some(failure) = to_log {
             // No retry: if this is lost, the next leader merely calls once too early.
             self.calls.node().spawn("replicate failure", async move {

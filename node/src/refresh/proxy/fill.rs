@@ -24,7 +24,7 @@ use super::{
     call::Purpose,
     exchange::Exchange,
     plan::{KeyRules, Stored},
-    table::{CallClaim, Outcome, Received, Sharing},
+    table::{CallClaim, Received, Sharing},
     turn::Turn,
 };
 use crate::{
@@ -89,7 +89,9 @@ impl<'a> Call<'a> {
         let report = match (result, failure) {
             (result, Some(failure)) => Box::pin(self.fail(result.ok(), failure, causes)).await,
             (Ok(exchange), None) if is_redefined => {
-                self.publish(self.received(&exchange, Disposition::Unspecified));
+                self.claim
+                    .call
+                    .respond(self.received(&exchange, Disposition::Unspecified));
                 self.flight.set_overtaken();
                 FetchOutcome::NotLeading.into()
             }
@@ -287,42 +289,19 @@ impl<'a> Call<'a> {
         let withdraws = exchange.verdict == Verdict::Withdraw && self.stored.is_some();
         if prepared.is_none() && !withdraws {
             self.queue.gate.failures.forget(&claim.key);
-            self.publish(self.received(&exchange, disposition));
+            self.claim
+                .call
+                .respond(self.received(&exchange, disposition));
             return unstored.into();
         }
         claim.call.publish(|progress| progress.is_committing = true);
         let reusable = prepared.as_ref().filter(|prepared| !prepared.is_copy);
-        let mut received = Received {
+        let received = Received {
             sharing: reusable.map(|prepared| self.sharing(prepared, self.revision)),
             age_ms: reusable.map_or(0, |prepared| millis(prepared.took + prepared.control.age)),
             ..self.received(&exchange, disposition)
         };
-        let wait = self.commit_wait(disposition);
-        let mut committed = Box::pin(self.commit(&exchange, prepared, turn));
-        let Ok(report) = tokio::time::timeout(wait, &mut committed).await else {
-            let outcome = Outcome::Response(Arc::new(received));
-            claim
-                .call
-                .publish(|progress| progress.outcome = Some(outcome));
-            let report = committed.await;
-            return if disposition == Disposition::Unspecified {
-                report
-            } else {
-                unstored.into()
-            };
-        };
-        drop(committed);
-        received.revision = self.flight.committed();
-        if let Some(sharing) = &mut received.sharing {
-            sharing.revision = self.revision;
-            if let (FetchOutcome::Committed { .. }, Some(revision)) =
-                (&report.outcome, received.revision)
-            {
-                received.disposition = Disposition::Stored;
-                sharing.revision = revision;
-            }
-        }
-        self.publish(received);
+        let report = self.store(&exchange, prepared, received, turn).await;
         if disposition == Disposition::Unspecified {
             report
         } else {
@@ -374,14 +353,8 @@ impl<'a> Call<'a> {
             disposition,
             sharing: None,
             revision: None,
+            pending: None,
             age_ms: 0,
         }
-    }
-
-    fn publish(&self, received: Received) {
-        let outcome = Outcome::Response(Arc::new(received));
-        self.claim
-            .call
-            .publish(|progress| progress.outcome = Some(outcome));
     }
 }

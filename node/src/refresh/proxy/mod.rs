@@ -7,10 +7,10 @@
 //!           peer (to the leader) ─► wait ─► table ─► turn ─► call ─► body ─┘
 //!                                 (readers share calls)              │ storable
 //!                                                                    ▼
-//!                                                                  fill ─► log, behind the usual fence
+//!                                                                  fill ─► early ─► log, behind the usual fence
 //! ```
-//! The leader of the key's shard makes the call. The caller's own node makes it if there is no leader, or if
-//! the response is predicted to be unshareable. `pass` is for writes, and for reads that bypass the cache.
+//! The leader of the key's shard makes the call. The caller's own node makes it if there is no leader, if the
+//! response is predicted to be unshareable, or if it stays in its region. `pass` is for writes, and for reads that bypass the cache.
 //!
 //! - A call belongs to its own task. It outlives its readers, and its node's leadership.
 //! - No response is dropped and requested again for being slow, large or unstorable.
@@ -20,14 +20,17 @@
 mod body;
 mod call;
 mod commit;
+mod early;
 mod exchange;
 mod failure;
 mod fill;
+mod flush;
 mod pass;
 pub(super) mod peer;
 mod plan;
 mod recent;
 mod refresh;
+mod regions;
 mod reply;
 mod resume;
 mod table;
@@ -49,7 +52,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::{
     pass::PassedCall,
     plan::StoredState,
-    reply::{Disposition, Fault, ProxyRead, Relayed, Reply, StoredUse},
+    reply::{Disposition, EntryRef, Fault, ProxyRead, Relayed, Reply, StoredUse},
 };
 use self::{
     peer::{PeerFailure, StreamPool},
@@ -74,6 +77,8 @@ pub(crate) struct ProxyState {
     polls: RecentKeys,
     /// The upstreams that the leader has reached after this node could not.
     unreachable: RecentKeys,
+    /// For each path that was written: the region of the endpoint that has taken the write.
+    writes: RecentKeys,
     /// One permit for each byte that other nodes may send ahead of this node's callers.
     credit: Arc<Semaphore>,
     peer_streams: StreamPool,
@@ -97,6 +102,7 @@ impl ProxyState {
             slow: RecentKeys::new(clock.clone()),
             polls: RecentKeys::new(clock.clone()),
             unreachable: RecentKeys::new(clock.clone()),
+            writes: RecentKeys::new(clock.clone()),
             credit: Arc::new(Semaphore::new(credit_bytes)),
             peer_streams: StreamPool::default(),
             served: watch::Sender::new(()),
@@ -158,12 +164,18 @@ impl OriginCalls {
         if replica.leads().is_some() || returns {
             return self.read_here(read, &replica).await;
         }
-        let wait_max = match self.plan_as_follower(read, &replica, &rules).await {
+        let terms = match self.plan_as_follower(read, &replica, &rules).await {
             Some(ControlFlow::Break(reply)) => return reply,
-            Some(ControlFlow::Continue(terms)) => terms.patience.filter(|_| terms.is_shortened()),
-            None => None,
+            planned => planned.and_then(ControlFlow::continue_value),
         };
-        if needs_leader || !read.is_alone {
+        let is_unreusable = terms.as_ref().is_some_and(|terms| terms.is_unreusable);
+        let wait_max = terms.and_then(|terms| terms.patience.filter(|_| terms.is_shortened()));
+        if needs_leader
+            || !(read.is_alone
+                || self
+                    .stays_in_region(&read.key, &replica, &rules, is_unreusable)
+                    .await)
+        {
             let began = self.node().clock.monotonic();
             let shortened = wait_max.map(|_| ProxyRead {
                 wait_max,
@@ -181,7 +193,7 @@ impl OriginCalls {
             && !needs_leader
             && let Some(second) = self.ask_leader(read, route, !read.has_stored).await
         {
-            if matches!(second, Reply::Response { .. } | Reply::Filled { .. }) {
+            if second.is_answered() {
                 self.state().unreachable.set(upstream, Some(&[]));
             }
             return second;
@@ -230,7 +242,7 @@ impl OriginCalls {
     /// Records the leader's call as this node's own, so that it has to find a hang only once.
     fn learn_from(&self, reply: &Reply, read: &ProxyRead, rules: &KeyRules<'_>, took: Duration) {
         let observation = match reply {
-            Reply::Response { .. } | Reply::Filled { .. } => Some(Observation::Answered(took)),
+            _ if reply.is_answered() => Some(Observation::Answered(took)),
             Reply::Failed { fault, .. } if fault.is_called => match fault.class {
                 // A read without a stored response may be a long poll.
                 FailureClass::Timeout => read.has_stored.then_some(Observation::Unanswered(took)),

@@ -2,24 +2,24 @@
 //!
 //! Under version 2's defaults, earlier failures refuse only a read that has a stored response to be served.
 
-use std::{ops::ControlFlow, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Key,
+    Key, Revision,
     timeline::{Millis, Phase},
     v1::FailureClass,
 };
 use holdfast_raft::{Replica, View};
 
-use super::{Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, StoredUse};
+use super::{Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply, StoredUse};
 use crate::{
     policy::{
         ConfigVersion, ExplicitSettings, Policy, Read, RetryAfterScope, millis,
         proxy::ProxySettings, rules::Rules,
     },
     refresh::{
-        BRIEF_WAIT, Failure, OriginHealth,
+        BRIEF_WAIT, Failure, OriginHealth, PendingFill,
         breaker::{health::Evidence, replication::KeyFetch},
         failover::NO_TERM,
     },
@@ -53,6 +53,8 @@ pub(super) struct Stored {
     pub(super) is_live: bool,
     /// The response and the value that holds it, unless the request may not have them.
     pub(super) response: Option<(StoredResponse, Bytes)>,
+    /// Set if the entry is not committed yet.
+    pub(super) pending: Option<Arc<PendingFill>>,
 }
 
 /// What decides whether a stored response is served in place of a failure.
@@ -76,6 +78,8 @@ pub(super) struct WaitTerms {
     pub(super) queue_patience: Option<Duration>,
     /// How long before the read a call may have begun, if its response is to be of use.
     pub(super) tolerance: Duration,
+    /// The stored response was never reusable, so each read costs a call.
+    pub(super) is_unreusable: bool,
 }
 
 impl<'a> KeyRules<'a> {
@@ -125,6 +129,23 @@ impl Stored {
 
     pub(super) fn is_copy(&self) -> bool {
         is_copy(self.view.content_type())
+    }
+
+    pub(super) fn entry(&self) -> EntryRef {
+        let logged = || EntryRef::Logged(self.view.changed());
+        self.pending.clone().map_or_else(logged, EntryRef::Pending)
+    }
+
+    /// Identifies the entry's last change. Pending fills can share a revision.
+    pub(super) fn stamp(&self) -> (Revision, Millis) {
+        (self.view.changed(), self.view.changed_at())
+    }
+
+    /// Returns whether the response is kept only for outages, as one with `no-cache` is.
+    fn is_unreusable(&self) -> bool {
+        let view = &self.view;
+        self.is_copy()
+            || (!view.is_invalidated() && view.timeline().stale_until() <= view.changed_at())
     }
 }
 
@@ -176,15 +197,13 @@ impl OriginCalls {
         Some(self.plan(read, replica, rules, Some(&stored)))
     }
 
-    /// Returns the term in which this node would commit a fill, or `None` if there is no leader.
-    pub(super) fn fill_term(&self, replica: &Replica) -> Option<u64> {
-        if self.node().is_failing_over(replica) {
-            return Some(NO_TERM);
-        }
-        replica.leads().or_else(|| Some(replica.leader()?.term))
+    /// Returns the term in which this node would commit a fill, or `NO_TERM` if there is no leader.
+    pub(super) fn fill_term(&self, replica: &Replica) -> u64 {
+        let term = replica.leads().or_else(|| Some(replica.leader()?.term));
+        term.unwrap_or(NO_TERM)
     }
 
-    /// Reads a key's entry. One that cannot be read counts as absent.
+    /// Reads a key's entry, which may be a pending fill. One that cannot be read counts as absent.
     pub(super) async fn stored(
         &self,
         key: &Key,
@@ -192,14 +211,28 @@ impl OriginCalls {
         replica: &Replica,
         rules: &KeyRules<'_>,
     ) -> Option<Stored> {
-        let failover = &self.flights.failover;
-        let view = if self.node().is_failing_over(replica) {
-            failover.entry_to_refresh(replica, key, NO_TERM).await
-        } else {
-            replica.read(key).await
+        let pending = self.flights.failover.pending(replica, key);
+        self.stored_as(pending, key, caller, replica, rules).await
+    }
+
+    /// Like [`Self::stored`], but without a `pending` fill it reads the committed entry.
+    async fn stored_as(
+        &self,
+        pending: Option<Arc<PendingFill>>,
+        key: &Key,
+        caller: Option<&CallerCredentials>,
+        replica: &Replica,
+        rules: &KeyRules<'_>,
+    ) -> Option<Stored> {
+        let view = match &pending {
+            Some(fill) => fill.view.clone(),
+            None => {
+                let view = replica.read(key).await.ok()??;
+                self.flights.failover.with_known_changes(replica, key, view)
+            }
         };
         let now = replica.now();
-        let view = rules.all.judge(key, view.ok()??, now);
+        let view = rules.all.judge(key, view, now);
         let response = view.value().and_then(|value| {
             let response = StoredResponse::of_entry(key, (view.content_type(), &value), caller);
             Some((response?, value))
@@ -208,6 +241,7 @@ impl OriginCalls {
             is_live: view.is_live(now),
             view,
             response,
+            pending,
         })
     }
 
@@ -219,9 +253,23 @@ impl OriginCalls {
         replica: &Replica,
         rules: &KeyRules<'_>,
     ) -> Option<Stored> {
+        let pending = self.flights.failover.pending(replica, key);
+        self.stored_for_as(pending, key, request, replica, rules)
+            .await
+    }
+
+    /// Like [`Self::stored_for`], but without a `pending` fill it reads the committed entry.
+    pub(super) async fn stored_for_as(
+        &self,
+        pending: Option<Arc<PendingFill>>,
+        key: &Key,
+        request: &ProxyRequest,
+        replica: &Replica,
+        rules: &KeyRules<'_>,
+    ) -> Option<Stored> {
         let KeyRules { proxy, .. } = rules;
         let mut stored = self
-            .stored(key, request.caller.as_ref(), replica, rules)
+            .stored_as(pending, key, request.caller.as_ref(), replica, rules)
             .await?;
         let is_copy = stored.is_copy();
         stored.response.take_if(|(response, _)| {
@@ -245,12 +293,11 @@ impl OriginCalls {
         if let Some(selection) = other {
             return ControlFlow::Break(Reply::OtherVariant(selection));
         }
-        let revision = live.map(|stored| stored.view.changed());
-        let limit = match live.map(|stored| wait_limit(read, rules, stored, now)) {
-            Some(Some(limit)) => limit,
-            Some(None) => {
+        let limit = match live.map(|stored| (stored, wait_limit(read, rules, stored, now))) {
+            Some((_, Some(limit))) => limit,
+            Some((stored, None)) => {
                 return ControlFlow::Break(Reply::Stored {
-                    revision: revision.unwrap_or_default(),
+                    entry: stored.entry(),
                     is_fetched: false,
                 });
             }
@@ -270,7 +317,7 @@ impl OriginCalls {
                 return ControlFlow::Break(Reply::Failed {
                     fault: Fault::of_refusal(&failure, now),
                     relayed: self.last_error(&read.key, &failure),
-                    revision,
+                    entry: live.map(Stored::entry),
                 });
             }
         };
@@ -297,6 +344,7 @@ impl OriginCalls {
             wait_limit: limit,
             queue_patience,
             tolerance: reusable_for.min(read.tolerance()),
+            is_unreusable: live.is_some_and(Stored::is_unreusable),
         })
     }
 

@@ -1,4 +1,4 @@
-//! A small map whose entries expire. When it is full, it forgets everything.
+//! A small map whose entries expire. When it is full, it forgets the older half.
 
 use std::{
     collections::HashMap,
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use holdfast_raft::Clock;
 use parking_lot::Mutex;
 
-const KEPT_FOR: Duration = Duration::from_secs(60);
+pub(super) const KEPT_FOR: Duration = Duration::from_secs(60);
 const BYTES_MAX: usize = 2 << 20;
 const VALUE_BYTES_MAX: usize = BYTES_MAX / 8;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -59,7 +59,7 @@ impl RecentKeys {
 
     /// Replaces or removes a key's value. It is copied, so that it keeps no message alive.
     pub(super) fn set(&self, key: &[u8], value: Option<&[u8]>) {
-        let size = |value: &[u8]| key.len() + value.len() + ENTRY_OVERHEAD_BYTES;
+        let size = |value: &[u8]| size_of_entry(key, value);
         let mut table = self.table.lock();
         if let Some((old, _)) = table.entries.remove(key) {
             table.bytes -= size(&old);
@@ -67,8 +67,8 @@ impl RecentKeys {
         let Some(value) = value.filter(|value| value.len() <= VALUE_BYTES_MAX) else {
             return;
         };
-        if table.bytes + size(value) > BYTES_MAX {
-            *table = RecentTable::default();
+        while table.bytes + size(value) > BYTES_MAX && !table.entries.is_empty() {
+            table.forget_older_half();
         }
         let expiry = self.clock.monotonic() + KEPT_FOR;
         table.bytes += size(value);
@@ -78,4 +78,22 @@ impl RecentKeys {
             .insert(key.to_vec(), (Bytes::copy_from_slice(value), expiry));
         self.is_used.store(true, Ordering::Release);
     }
+}
+
+impl RecentTable {
+    fn forget_older_half(&mut self) {
+        let mut expiries = Vec::from_iter(self.entries.values().map(|(_, expiry)| *expiry));
+        let middle = expiries.len() / 2;
+        let (_, &mut median, _) = expiries.select_nth_unstable(middle);
+        self.entries.retain(|_, (_, expiry)| *expiry > median);
+        let sizes = self
+            .entries
+            .iter()
+            .map(|(key, (value, _))| size_of_entry(key, value));
+        self.bytes = sizes.sum();
+    }
+}
+
+fn size_of_entry(key: &[u8], value: &[u8]) -> usize {
+    key.len() + value.len() + ENTRY_OVERHEAD_BYTES
 }

@@ -2,6 +2,8 @@
 //!
 //! The flight is one more reader of a call. It ends after `fetch_timeout` like any other, while the call goes on.
 
+use std::sync::atomic::Ordering;
+
 use holdfast_proto::{
     Key,
     peer::{CommitFetch, Withdrawn, command::Op, commit_fetch},
@@ -92,9 +94,14 @@ impl OriginCalls {
                 Admission::Full => return Some(FetchOutcome::Overloaded.into()),
                 Admission::Joined(call) => {
                     drop(turn);
+                    call.is_awaited.store(true, Ordering::Relaxed);
+                    if call.progress().is_committing {
+                        self.flights.commit_groups.hurry(replica.shard());
+                    }
                     call.subscribe()
                 }
                 Admission::Started(claim) => {
+                    claim.call.is_awaited.store(true, Ordering::Relaxed);
                     let progress = claim.call.subscribe();
                     self.start(CallOrder {
                         claim,

@@ -1,17 +1,18 @@
 //! A proxied read, and what it gets back.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 pub(crate) use holdfast_proto::peer::{
     proxied_read::Fallback as StoredUse, proxied_reply::Disposition,
 };
 use holdfast_proto::{Key, Revision, reason, timeline::Millis, v1::FailureClass};
+use holdfast_raft::View;
 use http::header::RANGE;
 
 use super::peer::HeldResponse;
 use crate::{
     error::{Error, UpstreamFailure},
-    refresh::{Failure, is_outage_status},
+    refresh::{Failure, PendingFill, is_outage_status},
     upstream::{
         FetchFailed,
         http::reverse::{BodyStream, ProxyRequest, StoredResponse},
@@ -37,10 +38,7 @@ pub(crate) struct ProxyRead {
 /// The result of a read. A `revision` is that at which the key's entry must be read.
 pub(crate) enum Reply {
     /// The stored response may be served. If it `is_fetched`, it is the response to this read.
-    Stored {
-        revision: Revision,
-        is_fetched: bool,
-    },
+    Stored { entry: EntryRef, is_fetched: bool },
     /// The leader has stored the response to this read, and holds it in case the entry cannot be read.
     Filled {
         revision: Revision,
@@ -56,10 +54,18 @@ pub(crate) enum Reply {
         fault: Fault,
         /// The response that counts as the failure, if the caller may have it.
         relayed: Option<Relayed>,
-        revision: Option<Revision>,
+        entry: Option<EntryRef>,
     },
     /// No node with the key's shard has taken the read.
     Unavailable,
+}
+
+/// The key's entry, as the node that replies has found it.
+#[derive(Clone)]
+pub(crate) enum EntryRef {
+    /// It must be read at this revision or later.
+    Logged(Revision),
+    Pending(Arc<PendingFill>),
 }
 
 /// An origin's response on its way to one caller.
@@ -73,6 +79,8 @@ pub(crate) struct Relayed {
     pub(super) is_from_leader: bool,
     pub(crate) disposition: Disposition,
     pub(crate) age_ms: Millis,
+    /// The entry that the leader is committing for it, without its value.
+    pub(crate) pending: Option<View>,
 }
 
 /// Why a request has no new response.
@@ -98,6 +106,19 @@ impl ProxyRead {
 }
 
 impl Reply {
+    /// Returns whether the origin has responded to this read.
+    pub(super) fn is_answered(&self) -> bool {
+        matches!(
+            self,
+            Self::Response { .. }
+                | Self::Filled { .. }
+                | Self::Stored {
+                    is_fetched: true,
+                    ..
+                }
+        )
+    }
+
     pub(super) fn is_unconnected(&self) -> bool {
         matches!(self, Self::Failed { fault, .. } if fault.is_called && fault.class == FailureClass::Connect)
     }
@@ -108,7 +129,7 @@ impl From<Fault> for Reply {
         Self::Failed {
             fault,
             relayed: None,
-            revision: None,
+            entry: None,
         }
     }
 }
@@ -122,7 +143,18 @@ impl Relayed {
             is_from_leader: false,
             disposition,
             age_ms: 0,
+            pending: None,
         }
+    }
+
+    /// Returns the response that a pending fill holds for a read.
+    pub(super) fn of_fill(fill: &PendingFill, read: &ProxyRead) -> Option<Self> {
+        let entry = (fill.view.content_type(), &fill.view.value()?);
+        let response = StoredResponse::of_entry(&read.key, entry, read.request.caller.as_ref())?;
+        Some(Self {
+            pending: Some(fill.view.record().into()),
+            ..Self::whole(response, Disposition::Unspecified)
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use holdfast_proto::v1::FailureClass;
 use http::header::{AGE, CONTENT_ENCODING, CONTENT_LENGTH, DATE, ETAG};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Disposition, OriginCalls, ProxyRead, Relayed, Reply, StoredUse};
+use super::{Disposition, EntryRef, OriginCalls, ProxyRead, Relayed, Reply, StoredUse};
 use crate::upstream::{
     FetchFailed,
     http::reverse::{BodyStream, Restriction, StoredResponse},
@@ -91,6 +91,10 @@ impl ResumableBody {
         let relayed = match self.calls.answer(&self.read).await {
             Reply::Response { relayed, .. } => relayed,
             Reply::Filled { held, .. } => held.fetch().await?,
+            Reply::Stored {
+                entry: EntryRef::Pending(fill),
+                ..
+            } => Relayed::of_fill(&fill, &self.read)?,
             _ => return None,
         };
         if !is_same_head(&self.head, &relayed) {

@@ -4,7 +4,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Disposition, Fault, ProxyRead, ProxyState, body::BodyBuffer};
 use crate::{
     access_times::own_key,
-    refresh::{FetchOutcome, FetchReport},
+    refresh::{FetchOutcome, FetchReport, PendingFill},
     upstream::http::reverse::{ProxyRequest, StoredResponse},
 };
 
@@ -48,7 +48,7 @@ pub(super) struct KeyFills {
     /// Counts the calls that have started. A call may start before one that was admitted earlier.
     started: AtomicU64,
     /// The position of the latest call that has a response to commit.
-    pub(super) newest: AtomicU64,
+    newest: Mutex<u64>,
     /// Held during a commit.
     pub(super) committing: Semaphore,
     /// The revisions of the commits that a call in flight may have missed.
@@ -65,6 +65,8 @@ pub(super) struct SharedCall {
     is_shared: bool,
     /// It waits for no other call of its key.
     pub(super) is_first: bool,
+    /// A flight waits for its commit.
+    pub(super) is_awaited: AtomicBool,
     progress: watch::Sender<Progress>,
     /// Cancelled once the origin has responded or been silent for long, so that another call may start.
     pub(super) settled: CancellationToken,
@@ -110,6 +112,8 @@ pub(super) struct Received {
     pub(super) sharing: Option<Sharing>,
     /// The revision of its commit, or of the withdrawal that it has caused.
     pub(super) revision: Option<Revision>,
+    /// Its entry, if readers get it ahead of the commit.
+    pub(super) pending: Option<Arc<PendingFill>>,
     pub(super) age_ms: Millis,
 }
 
@@ -160,6 +164,27 @@ impl CallTable {
         })
     }
 
+    /// Returns the calls that wait only for their commits, with their shards: those of `keys`, or all if that is empty.
+    pub(super) fn committing(&self, keys: &[Key]) -> Vec<(ShardId, Arc<SharedCall>)> {
+        let table = self.0.lock();
+        let all = keys
+            .is_empty()
+            .then(|| table.by_key.values())
+            .into_iter()
+            .flatten();
+        let known = all.chain(keys.iter().filter_map(|key| table.by_key.get(key)));
+        let calls = known.flat_map(|known| {
+            let committing = known
+                .calls
+                .iter()
+                .filter(|call| call.progress().is_committing);
+            committing.map(|call| (known.shard, call.clone()))
+        });
+        let mut calls = Vec::from_iter(calls);
+        calls.sort_unstable_by_key(|(_, call)| call.number);
+        calls
+    }
+
     pub(super) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
         let table = self.0.lock();
         let keys = table.by_key.values().filter(|known| known.shard == shard);
@@ -207,6 +232,7 @@ impl ProxyState {
             read_id,
             is_shared: shared_after.is_some(),
             is_first: predecessor.is_none(),
+            is_awaited: AtomicBool::new(false),
             progress: watch::Sender::default(),
             settled: CancellationToken::new(),
             cancelled: CancellationToken::new(),
@@ -227,7 +253,7 @@ impl KeyCalls {
     fn new(shard: ShardId) -> Self {
         let fills = KeyFills {
             started: AtomicU64::new(0),
-            newest: AtomicU64::new(0),
+            newest: Mutex::new(0),
             committing: Semaphore::new(1),
             revisions: Mutex::default(),
         };
@@ -264,7 +290,14 @@ impl KeyFills {
 
     /// Returns whether a later call has a response to commit.
     pub(super) fn is_superseded(&self, position: u64) -> bool {
-        self.newest.load(Ordering::Relaxed) > position
+        *self.newest.lock() > position
+    }
+
+    /// Records that a call has a response to commit. Runs `act` unless a later call has one, and before any does.
+    pub(super) fn as_newest<T>(&self, position: u64, act: impl FnOnce() -> T) -> Option<T> {
+        let mut newest = self.newest.lock();
+        *newest = position.max(*newest);
+        (*newest == position).then(act)
     }
 }
 
@@ -297,6 +330,11 @@ impl SharedCall {
 
     pub(super) fn publish(&self, change: impl FnOnce(&mut Progress)) {
         self.progress.send_modify(change);
+    }
+
+    pub(super) fn respond(&self, received: Received) {
+        let outcome = Outcome::Response(Arc::new(received));
+        self.publish(|progress| progress.outcome = Some(outcome));
     }
 }
 

@@ -11,7 +11,7 @@ use http::header::CONTENT_LENGTH;
 use tokio::sync::watch;
 
 use super::{
-    Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply,
+    Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply,
     call::{CallOrder, Purpose},
     plan::{KeyRules, Stored, WaitTerms},
     table::{Admission, Moment, Outcome, Progress, Received, SharedCall},
@@ -64,10 +64,10 @@ impl OriginCalls {
             arrival: self.moment(replica),
         };
         let mut reply = Box::pin(waiter.run()).await;
-        if let Reply::Failed { revision, .. } = &mut reply
-            && revision.is_none()
+        if let Reply::Failed { entry, .. } = &mut reply
+            && !matches!(entry, Some(EntryRef::Logged(_)))
         {
-            *revision = waiter.pending_fill().await;
+            *entry = waiter.latest_entry().await;
         }
         reply
     }
@@ -101,8 +101,8 @@ impl Waiter<'_> {
                 ControlFlow::Continue(terms) => terms,
             };
             let live = stored.as_ref().filter(|stored| stored.live().is_some());
-            let revision = live.map(|stored| stored.view.changed());
-            had_entry |= revision.is_some();
+            let entry = live.map(Stored::entry);
+            had_entry |= entry.is_some();
             let is_last = rounds_left == 0;
             may_share &= !is_last && !calls.is_unshared(rules, &read.key, stored.as_ref());
             let seat = self.take_seat(&terms, stored, may_share, is_last).await;
@@ -115,7 +115,7 @@ impl Waiter<'_> {
                     return Reply::Failed {
                         fault,
                         relayed,
-                        revision,
+                        entry,
                     };
                 }
                 ControlFlow::Break(reply) => return reply,
@@ -177,7 +177,7 @@ impl Waiter<'_> {
             Admission::Full => Err(Fault::OVERLOADED),
             Admission::Started(claim) => {
                 let seat = self.seat_at(claim.call.clone(), true);
-                let planned = stored.as_ref().map(|stored| stored.view.changed());
+                let planned = stored.as_ref().map(Stored::stamp);
                 let purpose = Purpose::Read {
                     is_alone: read.is_alone,
                     is_forced: read.tolerance() != Duration::MAX,
@@ -375,9 +375,15 @@ impl Waiter<'_> {
                 return ControlFlow::Continue(Retry::Shared);
             }
         }
-        ControlFlow::Break(Reply::Response {
-            relayed: received.relayed(seat.is_own),
-            revision: received.revision,
+        ControlFlow::Break(match received.pending.clone() {
+            Some(fill) => Reply::Stored {
+                entry: EntryRef::Pending(fill),
+                is_fetched: true,
+            },
+            None => Reply::Response {
+                relayed: received.relayed(seat.is_own),
+                revision: received.revision,
+            },
         })
     }
 
@@ -415,13 +421,12 @@ impl Waiter<'_> {
         ControlFlow::Break(Reply::Failed {
             fault,
             relayed: received.map(|received| received.relayed(seat.is_own)),
-            revision: None,
+            entry: None,
         })
     }
 
-    /// Waits briefly for a fill that is not committed yet, which can then serve a read that has failed.
-    /// Returns the revision of the key's entry.
-    async fn pending_fill(&self) -> Option<Revision> {
+    /// Returns the entry that can serve a read that has failed. Waits briefly for a commit that may bring one.
+    async fn latest_entry(&self) -> Option<EntryRef> {
         let Self {
             calls,
             read,
@@ -429,16 +434,14 @@ impl Waiter<'_> {
             rules,
             ..
         } = self;
-        let deadline = replica.deadline(rules.policy.soft_timeout.max(BRIEF_WAIT));
-        for call in calls.state().calls.of(&read.key) {
-            let is_pending = call.progress().is_committing;
-            if is_pending {
-                let mut progress = call.subscribe();
-                let committed = progress.wait_for(|progress| progress.report.is_some());
-                let _ = deadline.limit(async { committed.await.is_ok() }).await;
-            }
+        if let Some(fill) = calls.flights.failover.pending(replica, &read.key) {
+            return Some(EntryRef::Pending(fill));
         }
-        Some(replica.peek(&read.key).await.ok()??.changed())
+        let deadline = replica.deadline(rules.policy.soft_timeout.max(BRIEF_WAIT));
+        let _ = deadline.limit(calls.flush_key(&read.key)).await;
+        Some(EntryRef::Logged(
+            replica.peek(&read.key).await.ok()??.changed(),
+        ))
     }
 }
 
@@ -451,6 +454,7 @@ impl Received {
             is_from_leader: false,
             disposition: self.disposition,
             age_ms: self.age_ms,
+            pending: None,
         }
     }
 }

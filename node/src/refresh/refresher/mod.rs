@@ -118,7 +118,7 @@ impl Refresher {
             extend_stale_windows(&it.node, &it.queues).await
         });
         self.duty("refresh.outdated", async |it| {
-            follow_sources(&it.node).await
+            follow_sources(&it.node, &it.origin_calls()).await
         });
         self.duty("refresh.changes", |it| it.change_listener().run());
         self.duty("refresh.evict", async |it| {

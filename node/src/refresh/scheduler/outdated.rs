@@ -21,10 +21,10 @@ use super::{
     extend::{PAGE_ENTRIES, PAGE_PAUSE, RETRY_DELAY},
     forbidden::{delete_forbidden, describe_restrictions},
 };
-use crate::refresh::{COMMIT_TIMEOUT, NodeContext, catch_up, invalidate_if};
+use crate::refresh::{COMMIT_TIMEOUT, NodeContext, OriginCalls, catch_up, invalidate_if};
 
 /// Scans each replica once it serves, and again whenever the sources or the proxies' restrictions change.
-pub(crate) async fn follow_sources(node: &NodeContext) {
+pub(crate) async fn follow_sources(node: &NodeContext, calls: &OriginCalls) {
     if !node.wait_for_membership().await {
         return;
     }
@@ -38,6 +38,7 @@ pub(crate) async fn follow_sources(node: &NodeContext) {
         drop(rules);
         if scanned_for.replace(current.clone()) != Some(current) {
             scanned.clear();
+            calls.flush_own(&[]).await;
         }
         let mut is_complete = true;
         for replica in node.replicas.held().iter() {

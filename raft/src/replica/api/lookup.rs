@@ -228,12 +228,27 @@ impl Replica {
 
     /// Returns the last revision before the first change after `revision` to the key or to one of `tags`.
     /// Returns an earlier one if the change feed does not reach that far.
-    pub fn unchanged_until(&self, key: &Key, tags: &[String], mut revision: Revision) -> Revision {
+    pub fn unchanged_until(&self, key: &Key, tags: &[String], revision: Revision) -> Revision {
+        self.unchanged_except_until(key, tags, revision, |_| false)
+    }
+
+    /// Like [`Self::unchanged_until`], but continues past each fetch of the key whose result `is_ignored`.
+    #[doc(hidden)]
+    pub fn unchanged_except_until(
+        &self,
+        key: &Key,
+        tags: &[String],
+        mut revision: Revision,
+        mut is_ignored: impl FnMut(&View) -> bool,
+    ) -> Revision {
         while let Ok(Some(part)) = self.changes_after(revision) {
             for change in part.after(revision) {
                 let is_affected = match (&change.what, change.cause) {
                     (ChangeKind::Scope { scope, .. }, _) => scope.has_in_any_database(key, tags),
                     (_, ChangeCause::Sweep | ChangeCause::Evict) => false,
+                    (ChangeKind::Key(fetch), ChangeCause::Refresh) if fetch.key() == &key[..] => {
+                        !fetch.view().is_some_and(|view| is_ignored(&view))
+                    }
                     _ => change.keys().iter().any(|it| it.key() == &key[..]),
                 };
                 if is_affected {

@@ -3,7 +3,7 @@
 //! Purges of the same target are merged. Beyond the capacity, all of a proxy's responses in the shard
 //! become stale, so that more of them count as outdated, never fewer.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{Key, Revision};
 
@@ -18,6 +18,7 @@ pub(super) struct Backlog {
 
 struct PendingPurge {
     effect: PurgeEffect,
+    written_in: Option<Arc<str>>,
     stage: PurgeStage,
     /// On the monotonic clock.
     expires_at: Duration,
@@ -41,19 +42,21 @@ impl Backlog {
         let Purge {
             mut target,
             mut effect,
+            written_in,
         } = purge.clone();
         if self.pending.len() >= capacity && !self.pending.contains_key(&target) {
-            let (PurgeTarget::Key(key) | PurgeTarget::Prefix(key)) = &purge.target;
-            target = prefixes(key, b"/").next().unwrap_or(target);
+            target = prefixes(purge.target.key(), b"/").next().unwrap_or(target);
             effect = effect.min(PurgeEffect::Supersede);
         }
         let stage = committed.map_or(PurgeStage::Queued, PurgeStage::Committed);
         let pending = self.pending.entry(target).or_insert(PendingPurge {
             effect,
+            written_in: None,
             stage,
             expires_at,
         });
         pending.effect = pending.effect.max(effect);
+        pending.written_in = written_in.or(pending.written_in.take());
         pending.expires_at = expires_at;
         pending.stage = match (pending.stage, committed) {
             (PurgeStage::Committed(old), Some(new)) => PurgeStage::Committed(old.max(new)),
@@ -62,14 +65,19 @@ impl Backlog {
         };
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.pending.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// Returns the strongest effect of the purges that cover `key`.
-    pub(super) fn effect_on(&self, key: &Key) -> Option<PurgeEffect> {
+    /// Returns the strongest effect of the purges that cover `key`, and expire at `not_before` or later.
+    pub(super) fn effect_on(&self, key: &Key, not_before: Duration) -> Option<PurgeEffect> {
         let targets = prefixes(key, b"/?#").chain([PurgeTarget::Key(key.clone())]);
         let pending = targets.filter_map(|target| self.pending.get(&target));
+        let pending = pending.filter(|pending| pending.expires_at >= not_before);
         pending.map(|pending| pending.effect).max()
     }
 
@@ -82,6 +90,7 @@ impl Backlog {
             Purge {
                 target: target.clone(),
                 effect: pending.effect,
+                written_in: pending.written_in.clone(),
             }
         });
         sent.collect()
@@ -108,10 +117,13 @@ impl Backlog {
             .retain(|_, pending| pending.revision().is_none_or(|revision| revision > applied));
     }
 
-    /// Removes the expired purges, and returns how many of them were never committed.
-    pub(super) fn expire(&mut self, now: Duration) -> usize {
+    /// Removes the expired purges, and returns those that were never committed.
+    pub(super) fn expire(&mut self, now: Duration) -> Self {
         let expired = self.pending.extract_if(|_, it| it.expires_at <= now);
-        expired.filter(|(_, it)| it.revision().is_none()).count()
+        Self {
+            pending: expired.filter(|(_, it)| it.revision().is_none()).collect(),
+            is_stalled: false,
+        }
     }
 }
 
@@ -140,7 +152,7 @@ mod tests {
 
     impl Backlog {
         fn supersedes(&self, key: &Key) -> bool {
-            self.effect_on(key) > Some(PurgeEffect::Invalidate)
+            self.effect_on(key, Duration::ZERO) > Some(PurgeEffect::Invalidate)
         }
     }
 
@@ -150,7 +162,11 @@ mod tests {
 
     fn add(backlog: &mut Backlog, prefix: &str, effect: PurgeEffect) -> Purge {
         let target = PurgeTarget::Prefix(key(prefix));
-        let purge = Purge { target, effect };
+        let purge = Purge {
+            target,
+            effect,
+            written_in: None,
+        };
         backlog.add(&purge, None, EXPIRY, CAPACITY);
         purge
     }
@@ -198,8 +214,9 @@ mod tests {
         assert!(sent.contains(&Purge {
             target: PurgeTarget::Prefix(key("api/")),
             effect: PurgeEffect::Supersede,
+            written_in: None,
         }));
-        assert_eq!(backlog.expire(EXPIRY / 2), 0);
-        assert_eq!(backlog.expire(EXPIRY), CAPACITY + 1);
+        assert_eq!(backlog.expire(EXPIRY / 2).len(), 0);
+        assert_eq!(backlog.expire(EXPIRY).len(), CAPACITY + 1);
     }
 }

@@ -8,6 +8,7 @@
 //! another shard repeat a purge. A shard has a backlog exactly while its task runs.
 
 mod backlog;
+mod remote;
 pub(in crate::cache) mod variants;
 
 use std::{
@@ -54,6 +55,8 @@ const BACKLOGS_MAX: usize = 16_384;
 pub(crate) struct Purge {
     pub(crate) target: PurgeTarget,
     pub(crate) effect: PurgeEffect,
+    /// The region of the endpoint that has taken the write, if the origin has others.
+    pub(crate) written_in: Option<Arc<str>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -88,6 +91,11 @@ part! {
 }
 
 impl PurgeTarget {
+    fn key(&self) -> &Key {
+        let (Self::Key(key) | Self::Prefix(key)) = self;
+        key
+    }
+
     /// Returns `None` for a key that is too long to have variants.
     pub(crate) fn variants_of(url: &Key) -> Option<Self> {
         Key::new(key::variant_prefix(url)).ok().map(Self::Prefix)
@@ -113,8 +121,18 @@ impl Purges {
     /// does not belong to a cluster.
     pub(crate) async fn publish(self: &Arc<Self>, purges: &[Purge]) -> Result<(), Error> {
         let deadline = self.router.clock().deadline(COMMIT_TIMEOUT);
-        let token = self.commit(purges, &deadline).await?;
-        for shard in self.propagation.wait_for(&token).await {
+        let peers = self.router.require_peers()?;
+        if let Some(announce) = self.announce(purges) {
+            // It needs no commit, and so arrives ahead of the purges.
+            self.refresher.context().spawn("announce write", announce);
+        }
+        let delegated = self.delegate(&peers, purges, &deadline).await;
+        let is_unconfirmed = |id| delegated.is_none() || !peers.is_in_another_region(id);
+        let token = match &delegated {
+            Some(token) => token.clone(),
+            None => self.commit(purges, &deadline).await?,
+        };
+        for shard in self.propagation.wait_for(&token, is_unconfirmed).await {
             let mut unapplied = self.for_shard(shard, purges);
             unapplied.retain(|purge| purge.effect > PurgeEffect::Invalidate);
             self.defer(shard, &unapplied, Some(token.revision(shard)));
@@ -122,14 +140,18 @@ impl Purges {
         Ok(())
     }
 
-    /// Returns the strongest effect on `key` that its shard has not applied.
+    /// Returns the strongest effect on `key` that its shard has not applied, of the purges that were deferred at
+    /// the monotonic time `since` or later.
     #[inline]
-    pub(crate) fn pending(&self, key: &Key) -> Option<PurgeEffect> {
+    pub(crate) fn pending_since(&self, key: &Key, since: Duration) -> Option<PurgeEffect> {
         if !self.has_backlog.load(Ordering::Acquire) {
             return None;
         }
         let shard = self.router.route(key)?.shard();
-        self.backlogs.read().get(&shard)?.effect_on(key)
+        self.backlogs
+            .read()
+            .get(&shard)?
+            .effect_on(key, since + RETRIES_FOR)
     }
 
     /// Adds purges to a shard's backlog. `committed` is their revision, if they only have to be applied.
@@ -244,10 +266,15 @@ impl Purges {
     /// Works off a shard's backlog, one log entry at a time.
     async fn retry(self: Arc<Self>, shard: ShardId) {
         let clock = self.router.clock();
+        let _hold = self.refresher.failover().hold_handback(shard);
         while let Some(purges) = self.next_attempt(shard) {
             let interval = clock.deadline(RETRY_INTERVAL);
             let revisions = match self.router.route_to(shard) {
                 Some(route) => {
+                    // The members have missed the first announcement if this node was cut off.
+                    if let Some(announce) = route.leader().and_then(|_| self.announce(&purges)) {
+                        let _ = interval.limit(announce).await;
+                    }
                     let deadline = clock.deadline(COMMIT_TIMEOUT);
                     self.send(route, &purges, &deadline).await
                 }
@@ -276,10 +303,13 @@ impl Purges {
         let mut backlogs = self.backlogs.write();
         let backlog = backlogs.get_mut(&shard)?;
         let abandoned = backlog.expire(self.router.clock().monotonic());
-        if abandoned > 0 {
+        if !abandoned.is_empty() {
+            self.refresher.failover().drop_outdated(|key, fill| {
+                abandoned.effect_on(key, fill.began + RETRIES_FOR) > Some(PurgeEffect::Invalidate)
+            });
             tracing::warn!(
                 shard,
-                abandoned,
+                abandoned = abandoned.len(),
                 "cannot remove a proxy's outdated responses; they are served until their next refresh"
             );
         }
@@ -298,6 +328,6 @@ impl Purges {
         };
         let epoch = peers.identity().epoch;
         let token = self.tokens.write_token(epoch, shard, revision);
-        self.propagation.wait_for(&token).await.is_empty()
+        self.propagation.wait_for(&token, |_| true).await.is_empty()
     }
 }

@@ -48,7 +48,11 @@ pub(in crate::cache) fn of_batch(mutations: &[Mutation], rules: &Rules) -> Vec<V
             purges.extend(of_key(key, rules).map(|target| VariantPurge {
                 index,
                 operation,
-                purge: Purge { target, effect },
+                purge: Purge {
+                    target,
+                    effect,
+                    written_in: None,
+                },
             }));
         };
         match (mutation, mutation.key()) {

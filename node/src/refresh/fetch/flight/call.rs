@@ -47,6 +47,8 @@ pub(in crate::refresh) struct CallResult {
     pub(in crate::refresh) is_copy: bool,
     /// It is a proxy's successful response with the stored body. One without a body says all in its head.
     pub(in crate::refresh) repeats_body: bool,
+    /// It is a pending fill, whose commit may wait this long for others.
+    pub(in crate::refresh) commit_within: Option<Duration>,
 }
 
 /// How a call has gone, apart from its response.
@@ -109,6 +111,7 @@ impl CallResult {
                 no_store: true,
                 ..CacheDirectives::default()
             },
+            took: times.latency,
             answered_at: times.began_at.saturating_add(millis(times.latency)),
             ..Self::default()
         }
@@ -122,11 +125,16 @@ impl CallResult {
         }
     }
 
+    /// Returns the log time from which the value's age counts.
+    pub(in crate::refresh) fn fetched_at(&self) -> Millis {
+        let age = millis(self.took.saturating_add(self.control.age));
+        self.answered_at.saturating_sub(age)
+    }
+
     /// Adds this response's times to the outcome that it led to.
     pub(in crate::refresh) fn report(&self, outcome: FetchOutcome) -> FetchReport {
-        let age = millis(self.took.saturating_add(self.control.age));
         let times = FetchTimes {
-            fetched_at: self.answered_at.saturating_sub(age),
+            fetched_at: self.fetched_at(),
             answered_at: self.answered_at,
         };
         FetchReport {
@@ -263,6 +271,7 @@ impl FetchAttempt<'_> {
             may_lag,
             is_copy: false,
             repeats_body: false,
+            commit_within: None,
         })
     }
 

@@ -13,11 +13,11 @@ use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
     call::{CallResult, FetchedBody},
-    group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN},
+    group::{CommitGroups, GROUP_DELAY, GROUP_FLIGHTS_MIN, Urgency},
 };
 use crate::policy::rules::Rules;
 use crate::refresh::{
-    Failover, commit,
+    Failover, PendingFill, commit,
     failover::NO_TERM,
     fetch::outcome::{CommitOutcome, FetchOutcome, FetchReport, Need},
     scheduler::extend::extend_if_reloaded,
@@ -38,7 +38,7 @@ impl FetchAttempt<'_> {
         rules: &Rules,
     ) -> Option<FlightResult> {
         if self.term == NO_TERM {
-            return Some(self.store_in_overlay(&flights.failover, response));
+            return Some(self.store_in_overlay(&flights.failover, response, responded_at));
         }
         match self
             .store(&flights.commit_groups, response, responded_at)
@@ -68,6 +68,7 @@ impl FetchAttempt<'_> {
                 self.overtaken(response, FailureClass::Unspecified).await
             }
             CommitOutcome::Fenced => self.fenced(response).await,
+            CommitOutcome::Replaced => None,
         }
     }
 
@@ -152,10 +153,13 @@ impl FetchAttempt<'_> {
         let may_wait = !flight.reporter.has_waiters()
             && (is_routine
                 || self.stored.is_some() && self.queue.flight_count() >= GROUP_FLIGHTS_MIN);
-        if may_wait {
-            wait_max = wait_max.saturating_add(GROUP_DELAY);
-        }
-        let mut write = Box::pin(groups.commit(self.node, &flight.replica, op, may_wait));
+        let (urgency, delay) = match response.commit_within {
+            Some(wait) => (Urgency::Fill(wait.saturating_sub(waited)), wait),
+            None if may_wait => (Urgency::Refresh, GROUP_DELAY),
+            None => (Urgency::Now, Duration::ZERO),
+        };
+        wait_max = wait_max.saturating_add(delay);
+        let mut write = Box::pin(groups.commit(self.node, &flight.replica, op, urgency));
         let written = match tokio::time::timeout(wait_max, &mut write).await {
             Ok(written) => written,
             Err(_) => {
@@ -167,6 +171,9 @@ impl FetchAttempt<'_> {
                 }
                 write.await
             }
+        };
+        let Some(written) = written else {
+            return CommitOutcome::Replaced;
         };
         if let Ok(Some(outcome::Result::Done(done))) = &written {
             flight.set_committed(done.revision);
@@ -202,9 +209,15 @@ impl FetchAttempt<'_> {
 
     /// Keeps the result in the overlay, by the rules that a leader stores it by. Waiters get the
     /// value itself, because it may be evicted before they read it.
-    fn store_in_overlay(&self, failover: &Failover, response: &CallResult) -> FlightResult {
+    fn store_in_overlay(
+        &self,
+        failover: &Failover,
+        response: &CallResult,
+        responded_at: Duration,
+    ) -> FlightResult {
         let (key, replica) = (&self.flight.key, &self.flight.replica);
-        if !self.node.is_key_failing_over(replica, key) {
+        let is_failing_over = self.node.is_key_failing_over(replica, key);
+        if !is_failing_over && self.proxy.is_none() {
             return FetchOutcome::NotLeading.into();
         }
         let is_changed = self.stored.is_some_and(|previous| match response.body {
@@ -212,20 +225,31 @@ impl FetchAttempt<'_> {
             FetchedBody::Same(_) => response.control.no_store,
             FetchedBody::Nothing => !previous.is_negative(),
         });
-        if is_changed && !matches!(replica.in_memory(key), InMemory::Absent) {
+        let is_at_risk = match replica.in_memory(key) {
+            InMemory::Absent => false,
+            // The record slows every read, and a proxy does not reuse an expired response anyway.
+            InMemory::Found(stored) => {
+                is_failing_over || replica.now() < stored.timeline().stale_until()
+            }
+            InMemory::Unknown => true,
+        };
+        if is_changed && is_at_risk {
             failover.note_superseded(replica, key, self.started);
         }
+        let began = responded_at.saturating_sub(response.took);
+        let waited = self.node.clock.monotonic().saturating_sub(responded_at);
         let put = |result: commit_fetch::Result| {
             let view = View::unlogged(&result, self.stored, self.started, replica.now());
-            let is_kept = view.is_some_and(|view| failover.put_in_overlay(replica, key, view));
+            let fill = view.map(|view| PendingFill::new(view, began));
+            let is_kept = fill.is_some_and(|fill| failover.put_in_overlay(replica, key, fill));
             if is_kept {
                 self.queue.gate.failures.forget(key);
             }
             is_kept
         };
-        let refusal = self.refusal(response).or_else(|| {
-            (!put(self.result(response, Duration::ZERO).0)).then_some(FailureClass::TooLarge)
-        });
+        let refusal = self
+            .refusal(response)
+            .or_else(|| (!put(self.result(response, waited).0)).then_some(FailureClass::TooLarge));
         match refusal {
             None => self.measure(),
             Some(class) if self.is_withdrawn_by(response) => {

@@ -4,7 +4,7 @@ pub(in crate::refresh) mod attempt;
 mod background;
 pub(in crate::refresh) mod call;
 pub(in crate::refresh) mod commit;
-mod group;
+pub(in crate::refresh) mod group;
 mod join;
 mod overtaken;
 mod proxied;
@@ -45,7 +45,7 @@ pub(crate) struct Flights {
     pub(in crate::refresh) failover: Arc<Failover>,
     access_times: Arc<AccessTimes>,
     pub(in crate::refresh) proxies: Arc<ProxyState>,
-    commit_groups: CommitGroups,
+    pub(in crate::refresh) commit_groups: CommitGroups,
     /// Wakes the pacing task.
     joined: Notify,
 }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     policy::{ConfigVersion, Policy, directives, millis, rules::Rules},
-    refresh::{FetchOutcome, Need, commit, failover::NO_TERM},
+    refresh::{FetchOutcome, FetchReport, Need, commit, failover::NO_TERM},
     upstream::http::reverse::{Fallback, is_copy},
 };
 
@@ -32,15 +32,8 @@ impl FetchAttempt<'_> {
         responded_at: Duration,
         rules: &Rules,
     ) -> Option<FlightResult> {
-        let skips = if response.is_copy {
-            self.has_recent_copy()
-        } else {
-            self.is_rewrite_too_soon(response)
-        };
-        if skips {
-            self.queue.gate.failures.forget(&self.flight.key);
-            let outcome = self.unstored(response, FailureClass::Unspecified).await?;
-            return Some(response.report(outcome).into());
+        if let Some(skipped) = self.skip(response).await {
+            return Some(skipped.into());
         }
         if response.is_copy && self.term != NO_TERM {
             self.queue.gate.failures.forget(&self.flight.key);
@@ -48,6 +41,21 @@ impl FetchAttempt<'_> {
             return Some(FetchOutcome::NotLeading.into());
         }
         self.keep(flights, response, responded_at, rules).await
+    }
+
+    /// Returns the report for a response that would only rewrite a recent one, or `None` if it must be committed.
+    pub(in crate::refresh) async fn skip(&self, response: &CallResult) -> Option<FetchReport> {
+        let skips = if response.is_copy {
+            self.has_recent_copy()
+        } else {
+            self.is_rewrite_too_soon(response)
+        };
+        if !skips {
+            return None;
+        }
+        self.queue.gate.failures.forget(&self.flight.key);
+        let outcome = self.unstored(response, FailureClass::Unspecified).await;
+        Some(response.report(outcome.unwrap_or(FetchOutcome::NotLeading)))
     }
 
     /// Applies a proxy's settings to the lifetime of a response.

@@ -98,6 +98,9 @@ impl RunningFlight<'_> {
         let Some((matched, upstream)) = source(&rules, queue, key) else {
             return Some(FetchOutcome::NoPolicy.into());
         };
+        if flights.failover.pending(replica, key).is_some() && flight.term != NO_TERM {
+            Box::pin(flights.origin_calls().flush_key(key)).await;
+        }
         let started = flight.begin_attempt();
         let stored = flights.failover.entry_to_refresh(replica, key, flight.term);
         let stored = match stored.await {

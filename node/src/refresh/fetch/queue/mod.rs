@@ -309,9 +309,22 @@ impl FetchQueue {
 
     /// Waits for the budget to commit a value of `bytes` bytes.
     pub(crate) async fn reserve_commit_budget(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        self.commits
+            .acquire_many(self.commit_units_of(bytes))
+            .await
+            .ok()
+    }
+
+    /// Like [`Self::reserve_commit_budget`], but returns `None` instead of waiting.
+    pub(crate) fn try_reserve_commit_budget(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+        self.commits
+            .try_acquire_many(self.commit_units_of(bytes))
+            .ok()
+    }
+
+    fn commit_units_of(&self, bytes: usize) -> u32 {
         let units = u32::try_from(bytes.div_ceil(COMMIT_UNIT_BYTES)).unwrap_or(u32::MAX);
-        let units = units.clamp(1, self.commit_units);
-        self.commits.acquire_many(units).await.ok()
+        units.clamp(1, self.commit_units)
     }
 
     /// Joins or starts the key's flight in the request's term. A flight of an earlier term is ended,

@@ -12,7 +12,7 @@ use holdfast_proto::{
     },
     v1::FailureClass,
 };
-use holdfast_raft::{CallError, Leader, Route};
+use holdfast_raft::{CallError, Leader, Route, View};
 use rand::seq::IteratorRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -21,8 +21,9 @@ use tonic::Code;
 use super::{FREE_BYTES, KEEPALIVE_INTERVAL, PeerFailure, pool::PeerStream};
 use crate::{
     policy::millis,
+    refresh::PendingFill,
     refresh::proxy::{
-        Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules,
+        Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules,
         resume::LEADER_LOST, turn::Turn,
     },
     telemetry::trace,
@@ -84,10 +85,14 @@ impl OriginCalls {
             wait_max_ms: read.wait_max.map(millis),
         });
         let (reply, stream) = self.exchange(route, leader, request).await?;
-        if reply.disposition() == Disposition::Stored {
-            if let Some(proxy) = self.node().rules.load().policy_set().proxy_of(&read.key) {
-                proxy.predict_shared(&read.key);
-            }
+        let is_stored = reply.disposition() == Disposition::Stored;
+        let is_fetched = reply.pending.as_ref().is_some_and(|fill| fill.is_fetched);
+        if (is_stored || is_fetched)
+            && let Some(proxy) = self.node().rules.load().policy_set().proxy_of(&read.key)
+        {
+            proxy.predict_shared(&read.key);
+        }
+        if is_stored {
             return Ok(Reply::Filled {
                 revision: reply.revision,
                 held: HeldResponse {
@@ -98,13 +103,17 @@ impl OriginCalls {
             });
         }
         let revision = (reply.revision > 0).then_some(reply.revision);
+        let entry = match self.receive_fill(&reply, &read.key, route, leader) {
+            Some(fill) => Some(EntryRef::Pending(fill)),
+            None => revision.map(EntryRef::Logged),
+        };
         let relayed = self.receive(&reply, stream);
         Ok(match (reply.selection, reply.fault, relayed) {
             (Some(selection), ..) => Reply::OtherVariant(selection.into()),
             (_, Some(fault), relayed) => Reply::Failed {
                 fault: fault.into(),
                 relayed,
-                revision,
+                entry,
             },
             (_, _, Some(relayed)) => {
                 let rules = self.node().rules.load();
@@ -121,10 +130,29 @@ impl OriginCalls {
                 Reply::Response { relayed, revision }
             }
             (None, None, None) => Reply::Stored {
-                revision: reply.revision,
-                is_fetched: false,
+                entry: entry.unwrap_or(EntryRef::Logged(0)),
+                is_fetched,
             },
         })
+    }
+
+    /// Returns the reply's pending fill, if it has the value. A replica keeps it, in case the leader is lost.
+    fn receive_fill(
+        &self,
+        reply: &ProxiedReply,
+        key: &Key,
+        route: &Route,
+        leader: Leader,
+    ) -> Option<Arc<PendingFill>> {
+        let sent = reply.pending.as_ref()?;
+        let view = View::with_value(sent.record.as_ref()?, sent.value.as_ref()?);
+        let fill = PendingFill::new(view, Duration::ZERO);
+        if let Some(replica) = route.local() {
+            self.flights
+                .failover
+                .add_leaders(&replica, key, &fill, leader);
+        }
+        Some(fill)
     }
 
     /// Waits for the turn of a call that this node makes. The leaders share the configured limits,
@@ -267,6 +295,9 @@ impl OriginCalls {
             is_complete: reply.is_complete,
             disposition: reply.disposition(),
             age_ms: reply.age_ms,
+            pending: (reply.pending.as_ref())
+                .filter(|fill| fill.value.is_none())
+                .and_then(|fill| Some(fill.record.clone()?.into())),
         })
     }
 

@@ -20,7 +20,8 @@ use crate::{
     refresh::{
         Failure, FetchOutcome, FetchReport, FetchTimes,
         proxy::{
-            Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, StoredUse, plan::KeyRules,
+            Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply, StoredUse,
+            plan::KeyRules,
         },
     },
     telemetry::trace,
@@ -124,7 +125,7 @@ impl OriginCalls {
         let relayed = match FetchOutcome::from(result) {
             FetchOutcome::Committed { revision } => {
                 return Some(Reply::Stored {
-                    revision,
+                    entry: EntryRef::Logged(revision),
                     is_fetched: true,
                 });
             }
@@ -158,7 +159,7 @@ impl OriginCalls {
                 return is_final.then_some(Reply::Failed {
                     fault,
                     relayed,
-                    revision: None,
+                    entry: None,
                 });
             }
             _ => None,
@@ -195,7 +196,8 @@ impl OriginCalls {
         };
         let began_at = self.node().now();
         let reply = if is_accepted {
-            self.forward(&read).await
+            self.without_fill_above(0, self.forward(&read).await, &read)
+                .await
         } else {
             Reply::Unavailable
         };
@@ -209,9 +211,11 @@ impl OriginCalls {
         };
         let mut times = None;
         let (outcome, relayed) = match reply {
-            Reply::Stored { revision, .. } | Reply::Filled { revision, .. } => {
-                (FetchOutcome::Committed { revision }, None)
+            Reply::Stored {
+                entry: EntryRef::Logged(revision),
+                ..
             }
+            | Reply::Filled { revision, .. } => (FetchOutcome::Committed { revision }, None),
             Reply::Response { relayed, revision } => {
                 times = Some(FetchTimes {
                     fetched_at: began_at,
@@ -229,6 +233,7 @@ impl OriginCalls {
                 }
             }
             Reply::OtherVariant(_) => {
+                self.flush_key(key).await;
                 let revision = self
                     .node()
                     .replica_of(key)
@@ -247,7 +252,7 @@ impl OriginCalls {
                 };
                 (FetchOutcome::Failed(failure), relayed)
             }
-            Reply::Unavailable => (marker(b""), None),
+            Reply::Stored { .. } | Reply::Unavailable => (marker(b""), None),
         };
         let whole = relayed.filter(|relayed| relayed.stream.is_none());
         let has_failed = matches!(outcome, FetchOutcome::Failed(_));

@@ -6,8 +6,8 @@ use futures::{StreamExt as _, stream};
 use holdfast_proto::{
     Key,
     peer::{
-        CallOriginRequest, CallOriginResponse, FetchRefused, ProxiedRead, ProxiedReply,
-        call_origin_request::Request, call_origin_response::Response,
+        CallOriginRequest, CallOriginResponse, FetchRefused, PendingFill, ProxiedRead,
+        ProxiedReply, call_origin_request::Request, call_origin_response::Response,
     },
     timeline::Millis,
 };
@@ -18,7 +18,10 @@ use tonic::{Status, Streaming};
 
 use super::{FREE_BYTES, KEEPALIVE_INTERVAL};
 use crate::{
-    refresh::proxy::{Disposition, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules},
+    refresh,
+    refresh::proxy::{
+        Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply, plan::KeyRules,
+    },
     telemetry::trace,
     upstream::http::reverse::{BodyStream, ProxyRequest, StoredResponse},
 };
@@ -78,6 +81,48 @@ impl OriginCalls {
     /// Waits until this node serves no request of another node. That node would send the request again.
     pub(crate) async fn drained(&self) {
         self.state().served.closed().await;
+    }
+
+    /// Replaces a pending fill whose value exceeds `bytes_max`: by its commit, or by its response, which can stream.
+    pub(super) async fn without_fill_above(
+        &self,
+        bytes_max: usize,
+        reply: Reply,
+        read: &ProxyRead,
+    ) -> Reply {
+        let committed = async |fill: &refresh::PendingFill| {
+            let replica = self.node().replica_of(&read.key)?;
+            self.flush_key(&read.key).await;
+            let changed = replica.peek(&read.key).await.ok()??.changed();
+            (changed > fill.view.changed()).then_some(EntryRef::Logged(changed))
+        };
+        match reply {
+            Reply::Stored {
+                entry: EntryRef::Pending(fill),
+                is_fetched,
+            } if fill.view.value_len() > bytes_max => {
+                if (!is_fetched || read.is_from_older)
+                    && let Some(entry) = committed(&fill).await
+                {
+                    return Reply::Stored { entry, is_fetched };
+                }
+                let respond = |relayed| Reply::Response {
+                    relayed,
+                    revision: None,
+                };
+                Relayed::of_fill(&fill, read).map_or(Reply::Unavailable, respond)
+            }
+            Reply::Failed {
+                fault,
+                relayed,
+                entry: Some(EntryRef::Pending(fill)),
+            } if fill.view.value_len() > bytes_max => Reply::Failed {
+                fault,
+                relayed,
+                entry: committed(&fill).await,
+            },
+            reply => reply,
+        }
     }
 
     /// Checks a read that another node has sent. That node may have other settings, and may share what
@@ -142,29 +187,45 @@ impl CallerStream {
             is_from_older: false,
         };
         let mut reply = ProxiedReply::default();
-        let (relayed, revision) = match self
-            .keep_alive(self.calls.read_here(&read, &self.replica))
-            .await
-        {
+        let answer = async {
+            let answered = self.calls.read_here(&read, &self.replica).await;
+            self.calls
+                .without_fill_above(FREE_BYTES, answered, &read)
+                .await
+        };
+        let (relayed, entry, is_fetched) = match self.keep_alive(answer).await {
             Reply::Unavailable => return self.refuse_unknown().await,
-            Reply::Stored { revision, .. } | Reply::Filled { revision, .. } => {
-                (None, Some(revision))
+            Reply::Stored { entry, is_fetched } => (None, Some(entry), is_fetched),
+            Reply::Filled { revision, .. } => (None, Some(EntryRef::Logged(revision)), true),
+            Reply::Response { relayed, revision } => {
+                (Some(relayed), revision.map(EntryRef::Logged), true)
             }
-            Reply::Response { relayed, revision } => (Some(relayed), revision),
             Reply::OtherVariant(selection) => {
                 reply.selection = Some(selection.into());
-                (None, None)
+                (None, None, false)
             }
             Reply::Failed {
                 fault,
                 relayed,
-                revision,
+                entry,
             } => {
                 reply.fault = Some(fault.into());
-                (relayed, revision)
+                (relayed, entry, false)
             }
         };
-        reply.revision = revision.unwrap_or(0);
+        let view = match entry {
+            Some(EntryRef::Pending(fill)) => Some(fill.view.clone()),
+            Some(EntryRef::Logged(revision)) => {
+                reply.revision = revision;
+                None
+            }
+            None => relayed.as_ref().and_then(|relayed| relayed.pending.clone()),
+        };
+        reply.pending = view.map(|view| PendingFill {
+            record: Some(view.record()),
+            value: view.value(),
+            is_fetched,
+        });
         match relayed {
             Some(relayed) if relayed.disposition == Disposition::Stored => {
                 reply.set_disposition(Disposition::Stored);

@@ -52,6 +52,7 @@ pub(crate) const CEILINGS: &[(&str, u64)] = &[
     ("proxy_outage_reads.exempt.deleted", 25),
     ("proxy_outage_reads.exempt.withdrawn", 35),
     ("proxy_outage_reads.exempt.leader_change", 15),
+    ("proxy_outage_reads.exempt.pending", 3),
     ("proxy_outage_reads.exempt.not_replicated", 10),
     ("proxy_waits.exempt.leader_change", 45),
     ("proxy_waits.exempt.first_readers", 60),

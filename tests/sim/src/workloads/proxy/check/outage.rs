@@ -10,9 +10,12 @@ use crate::workloads::proxy::{
     faults::Scope,
     model::{BYTE_RANGE, REQUEST_ID},
 };
+use crate::world::FaultKind;
 
 /// The reads through one node that may run into a timeout, one after the other.
 const TIMEOUTS_MAX: usize = 3;
+/// The longest that a fill waits for others, and for its commit.
+const PENDING_MAX: Duration = Duration::from_millis(600);
 /// The longest that later reads may wait.
 const WAIT_MAX: Duration = Duration::from_millis(1_300);
 
@@ -47,6 +50,10 @@ impl Checker<'_> {
             (
                 "leader_change",
                 leaves_none(&|read, _| self.is_cluster_disturbed(read)),
+            ),
+            (
+                "pending",
+                leaves_none(&|read, _| self.may_lack_fill(read, exchange)),
             ),
             ("not_replicated", own_fault.is_some() && self.is_placed),
         ];
@@ -121,6 +128,27 @@ impl Checker<'_> {
         if self.applies("waits", &exemptions) && has_waited {
             self.violation("outage", "waits_again", exchange);
         }
+    }
+
+    /// Returns true if a fault has hit a read's response while it was a pending fill, so that the `later` request
+    /// may not find it. The reader's node keeps it, if that holds the shard, and hands it to the next leader.
+    fn may_lack_fill(&self, read: &Exchange, later: &Exchange) -> bool {
+        self.faults.iter().any(|fault| {
+            let is_abrupt = !matches!(fault.kind, FaultKind::Restart | FaultKind::Transfer);
+            if !is_abrupt
+                || !(read.end.time..read.end.time + PENDING_MAX).contains(&fault.start.time)
+            {
+                return false;
+            }
+            let has_hit_reader = self.is_placed || fault.nodes.contains(&read.node);
+            let handed_over_by = match fault.end {
+                _ if !has_hit_reader && later.node == read.node => return false,
+                _ if !has_hit_reader => fault.start.time + CATCH_UP,
+                Some(end) if fault.kind != FaultKind::Crash => end.time + CATCH_UP,
+                _ => return true,
+            };
+            later.start.time < handed_over_by
+        })
     }
 
     /// Returns the same requests that got a good response before this one, with their versions.
