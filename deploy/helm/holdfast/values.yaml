@@ -19,6 +19,7 @@ region: ""
 #     - region: us-east
 #       replicaCount: 2
 #       nodeSelector: {topology.kubernetes.io/region: us-east}
+# With `config.upstreams.NAME.fetch_from: region`, their HTTP proxies call the origin's endpoint in their own region.
 learners: []
 
 # Contents of holdfastd.yaml, such as upstreams, policies, auth and limits; see `holdfastd default-config`. Templates
