@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from compare.__main__ import parse_options
+from compare.parts.calls import regions
 from compare.parts.calls.rows import ROWS, CallRow
 from compare.parts.calls.sides import Side, fill, start_builds
 from compare.settings import HOLDFAST, Settings
@@ -60,6 +61,12 @@ def test_other_calls_fail_the_row(row: CallRow, message: str, settings: Settings
     side.fill(requests=0)
     with pytest.raises(BenchmarkError, match=message):
         side.connect(stack, 2, REQUESTS // 2)()
+
+
+def test_far_learner_pays_the_round_trip(settings: Settings) -> None:
+    [[name, p50, *_]] = regions.measure(replace(settings, rounds=1, seconds=1), regions.SCENARIOS[0])
+    assert name == HOLDFAST
+    assert float(p50) > regions.ROUND_TRIP_MS / 2
 
 
 def test_relay_adds_its_round_trip() -> None:

@@ -170,6 +170,7 @@ def cluster(
     config: Mapping[str, object],
     *,
     nodes: int = 1,
+    learners: int = 0,
     shards: int = 1,
     launcher: Sequence[str] = (),
     has_regions: bool = False,
@@ -180,19 +181,21 @@ def cluster(
 
     `config` may have one proxy, which gets its `listen` here. With `has_regions`, each node's region is its name,
     which lets a client choose the node that it reads from. `cluster_keys` are added to the `cluster` section.
-    `round_trip_seconds` is added between any two nodes.
+    `round_trip_seconds` is added between any two nodes. The last `learners` of the nodes do not vote.
     """
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
         ports = free_ports(6 * nodes)
         advertised = ports[5 * nodes :] if round_trip_seconds else ports[:nodes]
         peers = [f"127.0.0.1:{port}" for port in advertised]
+        voters = nodes - learners
         started = []
         for number in range(nodes):
             name = f"node{number + 1}"
+            role = {"role": "learner"} if number >= voters else {}
             sections = {
-                "node": {"region": name} if has_regions else {},
-                "cluster": {"expect": nodes, "discover": peers, "shards": shards, **(cluster_keys or {})},
+                "node": role | ({"region": name} if has_regions else {}),
+                "cluster": {"expect": voters, "discover": peers[:voters], "shards": shards, **(cluster_keys or {})},
                 "logging": {"requests": "off"},
                 **config,
             }
@@ -214,6 +217,7 @@ def running(
     config: Mapping[str, object],
     *,
     nodes: int = 3,
+    learners: int = 0,
     shards: int = 1,
     launcher: Sequence[str] = (),
     has_regions: bool = False,
@@ -227,6 +231,7 @@ def running(
         directory,
         config,
         nodes=nodes,
+        learners=learners,
         shards=shards,
         launcher=launcher,
         has_regions=has_regions,

@@ -7,6 +7,7 @@ from ..comparison import Comparison
 from ..settings import Settings
 from . import atomic, contention, costs, idle, instructions, refresh, shards, startup, storage, throughput
 from .calls import measure as calls
+from .calls import regions
 from .origin import outage, saturation, traces, unchanged
 
 
@@ -27,6 +28,7 @@ PARTS = {
     "proxy": Part(costs.proxy, peers=("nginx", "varnishd", "hitch")),
     "calls": Part(calls.costs, peers=("nginx", "varnishd"), uses_valkey=False),
     "latency": Part(calls.latency, peers=("nginx", "varnishd"), depends_on_speed=False, uses_valkey=False),
+    "regions": Part(regions.run, programs=("cc",), depends_on_speed=False, uses_valkey=False),
     "grpc": Part(costs.grpc, peers=("etcd",), has_grpc_client=True),
     "costs": Part(costs.others, programs=("nginx",)),
     "throughput": Part(throughput.in_memory, programs=("wrk",), peers=("nginx",)),

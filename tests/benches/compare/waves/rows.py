@@ -12,6 +12,8 @@ UPSTREAM_PREFIX = "ups:"
 UPSTREAM_KEYS_MAX = 10_000
 # Of the proxy and gRPC rows.
 API_KEYS_MAX = 2_000
+# Of the row with 500 KB, whose responses must all fit in memory.
+LARGEST_KEYS_MAX = 100
 UNARY_PREFIX = "user/"
 
 
@@ -109,10 +111,12 @@ def _proxy_rows(urls: int) -> dict[str, Row]:
         workload = ApiGets(Keys(prefix, urls, size, has_upstream=True), waves_per_slice=10, has_vary=has_vary)
         return Row(f"Proxy hit, {title}", workload, target, Layout.PROXY)
 
+    files = Keys("files/", min(urls, LARGEST_KEYS_MAX), 500_000, has_upstream=True)
     return {
         "proxy-1k": row("1 KB", "users/", 1_000, 0.95),
         "proxy-vary": row("1 KB with `Vary`", "teams/", 1_000, 1.05, has_vary=True),
         "proxy-20k": row("20 KB", "reports/", 20_000, 1.2),
+        "proxy-500k": Row("Proxy hit, 500 KB", ApiGets(files, connections=8, waves_per_slice=4), layout=Layout.PROXY),
     }
 
 

@@ -171,7 +171,14 @@ def _added(settings: Settings, caches: dict[str, Side], stack: ExitStack) -> lis
     seconds = settings.rounds * settings.seconds
     rounds = LATENCY_ROUNDS * seconds
     fill(list(caches.values()), (rounds + 1) * LATENCY_SLICE_REQUESTS)
-    direct = start_origin(next(iter(caches.values())).row, stack)
+    return added_latency(caches, seconds, rounds, stack)
+
+
+def added_latency(caches: dict[str, Side], seconds: int, rounds: int, stack: ExitStack) -> list[list[str]]:
+    """Returns each cache's name, the milliseconds that it adds at p50 and p99, and its number of requests."""
+    first = next(iter(caches.values()))
+    direct = start_origin(first.row, stack)
+    direct.origin.delay_seconds = first.origin.delay_seconds
 
     def runner(side: Side) -> Callable[[], Slice]:
         send = side.connect(stack, 1, LATENCY_SLICE_REQUESTS)

@@ -93,19 +93,23 @@ class Side:
                 send_wave(channels[: len(wave)], wave)
 
 
+def proxy_config(row: CallRow, origin: CountingOrigin, **upstream: object) -> dict[str, object]:
+    return {
+        "version": 2,
+        "memory": {"max_bytes": f"{MEMORY_BYTES}B"},
+        # A connection sends its first request only once all servers have theirs.
+        "limits": {"handshake_timeout": "1min"},
+        "upstreams": {"origin": {"http": {"url": f"http://127.0.0.1:{origin.port}"}, **upstream}},
+        "proxies": {"api": {"upstream": "origin", **row.proxy}},
+    }
+
+
 def start_builds(settings: Settings, row: CallRow, stack: ExitStack, round_trip_seconds: float = 0) -> dict[str, Side]:
     """Starts a cluster of each build. A follower takes the requests, if there is one."""
     sides = {}
     for build in settings.builds:
         origin = stack.enter_context(CountingOrigin().in_thread())
-        config = {
-            "version": 2,
-            "memory": {"max_bytes": f"{MEMORY_BYTES}B"},
-            # A connection sends its first request only once all servers have theirs.
-            "limits": {"handshake_timeout": "1min"},
-            "upstreams": {"origin": {"http": {"url": f"http://127.0.0.1:{origin.port}"}}},
-            "proxies": {"api": {"upstream": "origin", **row.proxy}},
-        }
+        config = proxy_config(row, origin)
         cluster = stack.enter_context(
             holdfast.running(settings.directory, build, config, nodes=row.nodes, round_trip_seconds=round_trip_seconds)
         )
