@@ -49,6 +49,12 @@ def test_zero_asks_every_time_and_keeps_the_last_response_for_an_outage(start, o
         assert [bodies(node, target, 1) for target in ("/plain", "/public", "/slow")] == [[6]] * 3
 
 
+def test_zero_is_never_fresh_by_the_clock_of_a_follower(start, own_api):
+    follower, *_ = start({"url": own_api.url}, version=2, nodes=3, proxy=ZERO)
+    own_api.routes["/count"] = counting()
+    assert bodies(follower, "/count", 300) == list(range(1, 301))
+
+
 def test_zero_rewrites_an_unchanged_response_only_now_and_then(start, own_api):
     [node] = start({"url": own_api.url}, version=2, proxy=ZERO, policy_defaults={"soft_timeout": "10s"})
     numbers = itertools.count()

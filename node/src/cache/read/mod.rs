@@ -180,6 +180,8 @@ impl ReadPath {
             .router
             .route(key)
             .map_or(0, |route| self.router.time_of(route));
+        // The leader's fill can be ahead of this node's log time.
+        let now = now.max(view.changed_at());
         let view = rules.judge(key, view.clone(), now);
         v1::Answer {
             stored: true,

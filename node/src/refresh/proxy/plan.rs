@@ -287,7 +287,10 @@ impl OriginCalls {
         rules: &KeyRules<'_>,
         stored: Option<&Stored>,
     ) -> ControlFlow<Reply, WaitTerms> {
-        let now = replica.now();
+        // The leader's pending fill can be ahead of this node's log time.
+        let pending = stored.and_then(|stored| stored.pending.as_ref());
+        let filled_at = pending.map_or(0, |fill| fill.view.changed_at());
+        let now = replica.now().max(filled_at);
         let live = stored.filter(|stored| stored.live().is_some());
         let other = live.and_then(|stored| stored.live()?.other_selection(&read.request));
         if let Some(selection) = other {
