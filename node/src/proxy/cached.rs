@@ -136,10 +136,8 @@ impl<'a> CachedRead<'a> {
                 .as_ref()
                 .is_ok_and(|entry| entry.as_ref().is_none_or(may_be_pending))
         {
-            let (calls, key) = (
-                self.proxy.node.refresher.origin_calls(),
-                self.lookup.key().clone(),
-            );
+            let calls = self.proxy.node.refresher.origin_calls();
+            let key = self.lookup.key().clone();
             Box::pin(calls.flush_keys(vec![&key], &operation.call().deadline)).await;
             found = self.lookup.find(operation, None).await;
         }

@@ -108,7 +108,8 @@ impl WritePath {
             let keys = mutations
                 .iter()
                 .filter_map(|mutation| Some(&mutation.key()?[..]));
-            let (calls, keys) = (self.refresher.origin_calls(), keys.collect());
+            let calls = self.refresher.origin_calls();
+            let keys = keys.collect();
             Box::pin(calls.flush_keys(keys, deadline)).await;
         }
         let variants = variants::of_batch(&mutations, &rules);

@@ -362,7 +362,8 @@ fn result_of(
             && replica.supports(Feature::Directives);
         return deletes.then(|| commit_fetch::Result::Withdrawn(peer::Withdrawn::default()));
     };
-    let (now, times) = (replica.now() + millis(transit), own.timeline());
+    let now = replica.now() + millis(transit);
+    let times = own.timeline();
     // The stale windows start again at the commit, so they lose the time that has already passed.
     let overdue = now.saturating_sub(times.fresh_until);
     let left = |window: Millis| match window {

@@ -43,7 +43,7 @@ pub(crate) struct PendingFill {
     valid_until: AtomicU64,
 }
 
-/// Who commits an overlay entry.
+/// The party that is responsible for committing an overlay entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::refresh) enum Committer {
     /// There was no leader, so the entry is handed back to the next.
