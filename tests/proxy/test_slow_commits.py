@@ -1,6 +1,7 @@
 """A slow commit hands a response over before it is stored. Later reads share it only if it may be reused."""
 
 import subprocess
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -10,19 +11,24 @@ SLOW_DISK = Path(__file__).parents[1] / "src/slow_disk.c"
 SYNC_MS = 200
 
 
-@pytest.fixture(scope="module")
-def nodes(start_for_module, tmp_path_factory):
-    directory = tmp_path_factory.mktemp("slow_disk")
+@contextmanager
+def slow_cluster(start, directory, http, **proxy):
     library = directory / "slow_disk.so"
     delay_ms = directory / "delay_ms"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, SLOW_DISK, "-ldl"], check=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LD_PRELOAD", str(library))
         patch.setenv("SLOW_DISK_FILE", str(delay_ms))
-        started = start_for_module({}, nodes=3, proxy={"fallback": "all"}, policy_defaults={"soft_timeout": "20ms"})
+        started = start(http, nodes=3, proxy=proxy, policy_defaults={"soft_timeout": "20ms"})
     delay_ms.write_text(str(SYNC_MS))
     yield started
     delay_ms.unlink()
+
+
+@pytest.fixture(scope="module")
+def nodes(start_for_module, tmp_path_factory):
+    with slow_cluster(start_for_module, tmp_path_factory.mktemp("slow_disk"), {}, fallback="all") as started:
+        yield started
 
 
 @pytest.mark.parametrize("reader", [0, -1], ids=["follower", "leader"])
@@ -42,3 +48,15 @@ def test_slow_commit_shares_only_a_reusable_response(api, ports, reader, name, c
     assert call(ports[-1], path).body == b"old"
     api.routes[path] = later
     assert call(ports[reader], path).body == expected
+
+
+def test_follower_revalidates_the_fill_that_it_has_fetched(start, api, tmp_path):
+    path = "/slow-commit/own"
+    with slow_cluster(start, tmp_path, {"url": api.url}) as (follower, *_):
+        # After an unshareable response, the follower calls the origin itself.
+        api.routes[path] = (200, {"Cache-Control": "private"}, b"unshared")
+        assert call(follower.proxy_port, path).body == b"unshared"
+        api.routes[path] = (200, FRESH | {"ETag": '"good"'}, b"good")
+        assert call(follower.proxy_port, path).body == b"good"
+        assert call(follower.proxy_port, path, Cache_Control="max-age=0").body == b"good"
+    assert api.seen(path)[-1].headers["If-None-Match"] == '"good"'

@@ -38,6 +38,12 @@ impl Failover {
         Some(PendingFill::new(view, fill.began))
     }
 
+    /// Returns whether a call on this node is committing a fill of the key.
+    pub(in crate::refresh) fn has_own(&self, replica: &Replica, key: &Key) -> bool {
+        let entry = self.overlay.get(Owner::Replica(replica.shard()), key);
+        entry.is_some_and(|entry| entry.committer == Committer::Call)
+    }
+
     /// Serves a fill while this node's call commits it.
     pub(in crate::refresh) fn add_own(
         &self,

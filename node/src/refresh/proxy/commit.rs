@@ -170,7 +170,8 @@ impl Call<'_> {
 
     /// Builds the value again, from the entry that is committed now.
     async fn prepare_again(&mut self, exchange: &Exchange, response: &mut CallResult) {
-        let (key, request) = (&self.claim.key, &self.claim.call.request);
+        let key = &self.claim.key;
+        let request = &self.claim.call.request;
         let stored =
             self.calls
                 .stored_for_as(None, key, request, &self.flight.replica, &self.rules);

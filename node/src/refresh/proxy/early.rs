@@ -12,7 +12,9 @@ use std::{
 use holdfast_proto::{Key, Revision};
 use holdfast_raft::{InMemory, Replica, View};
 
-use super::{Disposition, exchange::Exchange, fill::Call, table::Received, turn::Turn};
+use super::{
+    Disposition, exchange::Exchange, fill::Call, plan::KeyRules, table::Received, turn::Turn,
+};
 use crate::{
     policy::Read,
     refresh::{
@@ -162,7 +164,9 @@ impl Call<'_> {
         let least = match disposition {
             _ if !self.can_keep() => return Duration::ZERO,
             Disposition::Copied => Duration::ZERO,
-            Disposition::Unspecified if is_pending => Duration::ZERO,
+            Disposition::Unspecified if is_pending && !self.bypasses_near_leader() => {
+                Duration::ZERO
+            }
             Disposition::Unspecified => round_trip() + policy.soft_timeout.max(COMMIT_WAIT_MIN),
             // An outage must not bring back a response that its caller has seen withdrawn.
             _ => round_trip() + policy.soft_timeout.max(BRIEF_WAIT),
@@ -170,10 +174,22 @@ impl Call<'_> {
         least.max(self.replaced_reusable_for().min(policy.hard_timeout))
     }
 
+    /// Returns whether this node has called only because it expected an unshareable response. Other nodes find
+    /// the fill once the leader has committed it.
+    fn bypasses_near_leader(&self) -> bool {
+        let replica = &self.flight.replica;
+        self.purpose.is_alone()
+            && replica.leader().is_some_and(|leader| !leader.is_self)
+            && !self.calls.has_far_leader(replica)
+    }
+
     /// Returns for how long a read could still get the key's present entry without a call.
     fn replaced_reusable_for(&self) -> Duration {
-        let (key, replica) = (&self.claim.key, &self.flight.replica);
-        let (rules, policy) = (self.rules.all, self.rules.policy);
+        let key = &self.claim.key;
+        let replica = &self.flight.replica;
+        let KeyRules {
+            all: rules, policy, ..
+        } = self.rules;
         // Another call may have changed the entry during this one.
         let view = match self.calls.flights.failover.pending(replica, key) {
             Some(fill) => Some(fill.view.clone()),

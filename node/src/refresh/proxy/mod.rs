@@ -161,7 +161,9 @@ impl OriginCalls {
         };
         // A read that returns to its call finds it here if there was no leader at first.
         let returns = read.is_outdated && self.state().calls.running_for(read).is_some();
-        if replica.leads().is_some() || returns {
+        // The leader does not know of a fill that this node has fetched, until that is committed.
+        let has_own_fill = || !needs_leader && self.flights.failover.has_own(&replica, &read.key);
+        if replica.leads().is_some() || returns || has_own_fill() {
             return self.read_here(read, &replica).await;
         }
         let terms = match self.plan_as_follower(read, &replica, &rules).await {

@@ -45,12 +45,17 @@ impl OriginCalls {
             // One URL may lead to the nearest region by itself.
             None => is_wanted && rules.http.regions().next().is_none(),
         };
+        stays && self.has_far_leader(replica)
+    }
+
+    /// Returns whether the shard's leader is in another region.
+    pub(super) fn has_far_leader(&self, replica: &Replica) -> bool {
         let is_far = |peers: &Arc<Peers>| {
             replica
                 .leader()
                 .is_some_and(|leader| peers.is_in_another_region(leader.id))
         };
-        stays && self.node().replicas.borrowed_peers().is_some_and(is_far)
+        self.node().replicas.borrowed_peers().is_some_and(is_far)
     }
 
     /// Returns whether the key has changed since a recent cut, during which this node heard of no write.
