@@ -74,6 +74,33 @@ def test_other_nodes_reuse_a_pending_fill(api, nodes, roles):
         assert len(api.seen(path)) == 1
 
 
+def test_leader_reuses_a_response_that_was_expected_to_be_private(start, api):
+    # The follower's caller waits this long for the commit.
+    follower, _, leader = start({"url": api.url}, nodes=3, version=2, policy_defaults={"soft_timeout": "5s"})
+    for _ in range(ROUNDS):
+        path = new_path(api, (200, {"Cache-Control": "private"}, b"private"))
+        assert call(follower.proxy_port, path).body == b"private"
+        api.routes[path] = Document()
+        assert [call(node.proxy_port, path).body for node in (follower, leader)] == [b"first"] * 2
+        assert len(api.seen(path)) == 2
+
+
+def test_reported_reads_do_not_refresh_pending_fills(start, own_api):
+    follower, _, leader = start({"url": own_api.url}, nodes=3, version=2)
+    paths = [f"/reported/{number}" for number in range(60)]
+    for path in paths:
+        own_api.routes[path] = (200, {"Cache-Control": "max-age=1"}, b"first")
+        call(leader.proxy_port, path)
+    time.sleep(2)
+    before = leader.metric("flights_started_total")
+    for path in paths:
+        assert call(follower.proxy_port, path).body == b"first"
+        # The follower reports its reads meanwhile.
+        time.sleep(0.01)
+    # A refresh for each report would double this.
+    assert leader.metric("flights_started_total") - before < 1.3 * len(paths)
+
+
 def rest_get(node, path, **headers):
     response = call(node.client_port, f"/v1/kv/api{path}", **headers)
     return response.status == 200 and int(response.headers["ETag"].strip('"')) > 0

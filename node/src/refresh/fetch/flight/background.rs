@@ -59,6 +59,10 @@ impl Flights {
             need,
             ..
         } = *refresh;
+        // The due entry is about to be replaced. A flight would hold its slot until that commit.
+        if need == Need::IfDue && self.failover.pending(replica, key).is_some() {
+            return;
+        }
         let found = replica.in_memory(key);
         let now = replica.now();
         let view = match found {
