@@ -16,7 +16,10 @@ use mimalloc::MiMalloc;
 
 use crate::net::resources;
 
+/// How often the process's size is checked near the limit.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Further from the limit, the next check comes before the process could have reached it at this rate.
+const GROWTH_BYTES_PER_MS: u64 = 1 << 20;
 /// How often memory is released far from the limit.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 /// Near the limit, memory is released whenever the process has grown by this much.
@@ -109,26 +112,36 @@ fn keep_releasing(limit: u64) {
     let mut pause = CHECK_INTERVAL;
     loop {
         thread::sleep(pause);
-        pause = CHECK_INTERVAL;
         // This allocates, without which mimalloc would ignore this thread's calls.
         let resident = resources::resident_bytes().unwrap_or(0);
         lowest = resident.min(lowest);
         let now = clock.monotonic();
         if now < due && !is_urgent(resident, lowest, limit) {
+            pause = check_pause(resident, limit).min(due - now);
             continue;
         }
         release();
         let took = clock.monotonic().saturating_sub(now);
-        pause = (took * PAUSE_FACTOR).clamp(CHECK_INTERVAL, RELEASE_INTERVAL);
         due = now + RELEASE_INTERVAL;
         lowest = resources::resident_bytes().unwrap_or(0);
+        pause = (took * PAUSE_FACTOR).clamp(check_pause(lowest, limit), RELEASE_INTERVAL);
     }
 }
 
 /// Returns whether the process is near `limit` and has grown from `lowest`, its smallest size since
 /// the last release.
 fn is_urgent(resident: u64, lowest: u64, limit: u64) -> bool {
-    resident > limit / 4 * 3 && resident >= lowest + GROWTH_BYTES
+    resident > near(limit) && resident >= lowest + GROWTH_BYTES
+}
+
+fn check_pause(resident: u64, limit: u64) -> Duration {
+    let headroom = near(limit).saturating_sub(resident);
+    Duration::from_millis(headroom / GROWTH_BYTES_PER_MS).clamp(CHECK_INTERVAL, RELEASE_INTERVAL)
+}
+
+/// Returns the size from which a process is near `limit`.
+fn near(limit: u64) -> u64 {
+    limit / 4 * 3
 }
 
 fn release() {
@@ -195,6 +208,15 @@ mod tests {
         assert!(urgent(200, 190));
         assert!(!urgent(200, 200), "an idle process has nothing new to free");
         assert!(!urgent(150, 50));
+    }
+
+    #[test]
+    fn checks_are_frequent_only_near_the_limit() {
+        let pause = |resident: u64, limit: u64| check_pause(resident << 20, limit << 20);
+        assert_eq!(pause(200, 256), CHECK_INTERVAL);
+        assert_eq!(pause(100, 256), CHECK_INTERVAL);
+        assert_eq!(pause(536, 2_048), Duration::from_secs(1));
+        assert_eq!(pause(100, 16_384), RELEASE_INTERVAL);
     }
 
     #[test]

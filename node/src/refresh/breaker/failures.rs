@@ -248,6 +248,10 @@ impl FailureTracker {
         keys
     }
 
+    pub(crate) fn has_retries(&self) -> bool {
+        !self.known.lock().pending_retries.is_empty()
+    }
+
     /// Returns the earliest expiry among the values that cannot be refreshed.
     pub(crate) fn first_end(&self) -> Option<Millis> {
         self.known.lock().by_end.first().map(|(end, _)| *end)

@@ -31,9 +31,11 @@ use crate::{
 };
 
 const SCAN_EVERY: Duration = Duration::from_millis(50);
+/// How often an idle node looks for what has no event: a jump of log time, or a breaker that opens locally.
+const IDLE_SCAN_EVERY: Duration = Duration::from_secs(1);
 /// A shard is polled for this long after a write, so that frequent writes do not each cost a search
 /// for the next deadline.
-const AWAKE_AFTER_WRITE: Duration = Duration::from_secs(1);
+const AWAKE_AFTER_WRITE: Duration = Duration::from_millis(100);
 /// The longest sleep, which bounds that search.
 const SLEEP_MAX_MS: Millis = 60_000;
 /// Rows per read of the due index.
@@ -243,6 +245,7 @@ impl Scheduler {
                 _ = leads.changed() => {}
                 _ = reloaded.changed() => {}
             }
+            self.wakeups.note_awake(shard);
         }
     }
 
@@ -262,22 +265,32 @@ impl Scheduler {
             }
             while matches!(reconfigured.has_changed(), Ok(false)) {
                 every.tick().await;
-                self.observe_upstreams(&led, &mut observed);
-                self.wakeups.wake_due(&led);
+                let is_settled = self.observe_upstreams(&led, &mut observed);
+                let next_due = self.wakeups.wake_due(&led);
+                if is_settled && next_due > IDLE_SCAN_EVERY {
+                    tokio::select! {
+                        () = task::until_next(IDLE_SCAN_EVERY) => {}
+                        () = self.wakeups.shard_woke() => {}
+                        _ = reconfigured.changed() => break,
+                    }
+                }
             }
         }
     }
 
+    /// Returns whether all upstreams are healthy, and have no key to retry or to rescan.
     fn observe_upstreams(
         &self,
         led: &[Arc<Replica>],
         observed: &mut HashMap<Arc<str>, ObservedGate>,
-    ) {
+    ) -> bool {
         // Any shard will do. One whose own record differs is woken by the write that changes it.
         let Some(replica) = led.first() else {
-            return;
+            return true;
         };
-        let (rules, now) = (self.node.rules.load_full(), replica.now());
+        let rules = self.node.rules.load_full();
+        let now = replica.now();
+        let mut is_settled = true;
         for upstream in rules.upstreams() {
             let queue = self.queues.get(upstream.name());
             let record = self.breakers.upstream_record(replica, upstream.name());
@@ -296,6 +309,9 @@ impl Scheduler {
                     self.wakeups.wake(replica.shard());
                 }
             }
+            is_settled &= gate.state == GateState::Closed
+                && !queue.has_passed_over()
+                && !queue.gate.failures.has_retries();
             let retries = match gate.state {
                 GateState::Paused | GateState::Open { .. } => continue,
                 GateState::HalfOpen => PROBES_PER_POLL,
@@ -315,6 +331,7 @@ impl Scheduler {
                 }
             }
         }
+        is_settled
     }
 
     async fn poll_due(

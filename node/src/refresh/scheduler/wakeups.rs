@@ -2,7 +2,7 @@
 //!
 //! Deadlines are in log time, which can jump, so one loop compares them instead of a timer per shard.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{ShardId, timeline::Millis};
 use holdfast_raft::Replica;
@@ -11,7 +11,10 @@ use tokio::sync::Notify;
 
 /// The wake-up requests for each shard's scheduler.
 #[derive(Default)]
-pub(super) struct Wakeups(Mutex<HashMap<ShardId, ShardWakeup>>);
+pub(super) struct Wakeups {
+    shards: Mutex<HashMap<ShardId, ShardWakeup>>,
+    shard_woke: Notify,
+}
 
 #[derive(Default)]
 struct ShardWakeup {
@@ -45,19 +48,33 @@ impl Wakeups {
         self.update(shard, |wakeup| wakeup.signal.notify_one());
     }
 
-    pub(super) fn wake_due(&self, led: &[Arc<Replica>]) {
-        let mut wakeups = self.0.lock();
+    /// Records that a shard's sleep has ended.
+    pub(super) fn note_awake(&self, shard: ShardId) {
+        self.update(shard, |wakeup| wakeup.deadline = None);
+        self.shard_woke.notify_one();
+    }
+
+    /// Resolves once a shard's sleep has ended, since its next deadline may be an earlier one.
+    pub(super) async fn shard_woke(&self) {
+        self.shard_woke.notified().await;
+    }
+
+    /// Wakes the shards whose deadline has come. Returns the time until the next one, or zero if a shard is awake.
+    pub(super) fn wake_due(&self, led: &[Arc<Replica>]) -> Duration {
+        let mut shards = self.shards.lock();
+        let mut next_ms = Millis::MAX;
         for replica in led {
-            if let Some(wakeup) = wakeups.get_mut(&replica.shard())
-                && wakeup.deadline.is_some_and(|at| replica.now() >= at)
-            {
-                wakeup.deadline = None;
+            let wakeup = shards.entry(replica.shard()).or_default();
+            let now = replica.now();
+            if wakeup.deadline.take_if(|at| now >= *at).is_some() {
                 wakeup.signal.notify_one();
             }
+            next_ms = next_ms.min(wakeup.deadline.map_or(0, |at| at - now));
         }
+        Duration::from_millis(next_ms)
     }
 
     fn update<T>(&self, shard: ShardId, change: impl FnOnce(&mut ShardWakeup) -> T) -> T {
-        change(self.0.lock().entry(shard).or_default())
+        change(self.shards.lock().entry(shard).or_default())
     }
 }

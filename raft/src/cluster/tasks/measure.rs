@@ -17,7 +17,8 @@ use crate::{
     storage::space::DiskUsage,
 };
 
-/// How often free space is measured. The log and states are measured every fifth time.
+/// How often free space is measured while the log is written or a disk is full. Every fifth measurement
+/// includes the log and states, and is never skipped.
 const MEASURE_EVERY: Duration = Duration::from_millis(200);
 const ADD_UP_EVERY: u32 = 5;
 /// The files are also measured whenever the log has turned over this fraction of the limit.
@@ -30,9 +31,10 @@ const LISTING_PAUSE_MAX: Duration = Duration::from_secs(5);
 const ACTIVE_FOR: Duration = Duration::from_secs(3);
 /// An idle state's files are listed after each tick, and at least this often.
 const LIST_IDLE_EVERY: Duration = Duration::from_secs(60);
-/// How long the log may be idle before it is synced to test the disk.
-const PROBE_AFTER: Duration = Duration::from_secs(2);
-/// A disk with syncs this slow is probed twice as often, so that its recovery shows sooner.
+/// How long the log may be idle before it is synced to test a disk that seems healthy.
+const PROBE_AFTER: Duration = Duration::from_secs(10);
+/// The same while the disk is slow, so that its recovery shows soon, or while an election needs its latency.
+const PROBE_SOON_AFTER: Duration = Duration::from_secs(1);
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 /// The pause between two counts of the members that hold the data.
 const COUNT_PAUSE: Duration = Duration::from_millis(500);
@@ -106,19 +108,31 @@ impl NodeMaintenance {
     /// Syncs an idle log. Stall detection, health and the Raft timeouts all rest on recent syncs.
     async fn probe_idle_log(&self) {
         let turnover = self.log.turnover();
+        let mut written = 0;
+        let mut every = every(PROBE_SOON_AFTER);
+        let mut idle_for = Duration::ZERO;
         loop {
-            let written = *turnover.borrow();
-            let is_slow = self.log.sync_time() >= SLOW_SYNC;
-            tokio::time::sleep(if is_slow {
-                PROBE_AFTER / 2
+            every.tick().await;
+            let Some(opened) = self.local.opened() else {
+                continue;
+            };
+            idle_for += PROBE_SOON_AFTER;
+            let total = *turnover.borrow();
+            if std::mem::replace(&mut written, total) != total {
+                idle_for = Duration::ZERO;
+            }
+            let held = opened.routes.held();
+            let is_urgent = self.log.sync_time() >= SLOW_SYNC
+                || held.iter().any(|replica| replica.leader().is_none());
+            let due_after = if is_urgent {
+                PROBE_SOON_AFTER
             } else {
                 PROBE_AFTER
-            })
-            .await;
-            let is_idle = *turnover.borrow() == written;
-            if is_idle && self.local.opened().is_some() && !self.space.is_out_of_space() {
+            };
+            if idle_for >= due_after && !self.space.is_out_of_space() {
                 // The log reports its own failure.
                 let _ = self.log.measure().await;
+                idle_for = Duration::ZERO;
             }
         }
     }
@@ -149,6 +163,7 @@ impl NodeMaintenance {
         let mut turnover = self.log.turnover();
         let mut listings = BTreeMap::new();
         let mut was_full = false;
+        let mut measured_turnover = 0;
         let (mut ticks, mut turnover_due, mut listing_due) = (0u32, u64::MAX, Duration::ZERO);
         loop {
             let is_early = tokio::select! {
@@ -161,6 +176,13 @@ impl NodeMaintenance {
             };
             let is_scheduled = !is_early && ticks.is_multiple_of(ADD_UP_EVERY);
             ticks = ticks.wrapping_add(u32::from(!is_early));
+            let written = *turnover.borrow();
+            let is_idle = std::mem::replace(&mut measured_turnover, written) == written
+                && !was_full
+                && !opened.peers.knows_full_disk();
+            if is_idle && !is_early && !is_scheduled {
+                continue;
+            }
             if is_scheduled {
                 let log = self.log.clone();
                 let _ = self.on_stores(move || log.sync_positions()).await;

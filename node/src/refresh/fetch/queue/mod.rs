@@ -416,6 +416,11 @@ impl FetchQueue {
         has_room.then(|| flights.passed_over.remove(&shard))?
     }
 
+    /// Returns whether a due key has found the queue full, and has not been rescanned since.
+    pub(crate) fn has_passed_over(&self) -> bool {
+        !self.flights.lock().passed_over.is_empty()
+    }
+
     /// Returns the shards for which `take_passed_over` has a time.
     pub(crate) fn passed_over_shards(&self) -> Vec<ShardId> {
         let flights = self.flights.lock();
