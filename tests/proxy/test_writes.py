@@ -3,6 +3,7 @@
 import signal
 import socket
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from api import FRESH, SERVICE_KEY, call, stored, until
@@ -116,3 +117,15 @@ def test_safe_method_that_names_another_is_a_write(api, port):
     call(port, "/overridden")
     overrides = [request.headers["X-HTTP-Method-Override"] for request in api.seen("/v1/overridden")]
     assert overrides == [None, "DELETE", None]
+
+
+def test_concurrent_writes_are_each_seen_on_every_node(api, ports):
+    def write_and_read(number):
+        path = f"/together/{number}"
+        for version in (b"1", b"2", b"3"):
+            api.routes["/v1" + path] = (200, FRESH, version)
+            assert call(ports[0], path, "PUT", version).status == 200
+            assert [call(port, path).body for port in reversed(ports)] == [version] * len(ports)
+
+    with ThreadPoolExecutor(12) as pool:
+        list(pool.map(write_and_read, range(12)))

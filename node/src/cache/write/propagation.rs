@@ -1,10 +1,12 @@
 //! Waits until the members have applied a write, for clients that carry no session token.
 //!
 //! This is best effort. A member that does not confirm in time is not waited for during the next few
-//! seconds, so a frozen or distant one delays few writes.
+//! seconds, so a frozen or distant one delays few writes. Writes that are committed together share one call to
+//! each member.
 
 use std::{
     collections::{BTreeMap, HashMap},
+    ops::ControlFlow,
     time::Duration,
 };
 
@@ -16,8 +18,9 @@ use holdfast_proto::{
     reason,
     v1::{self, batch_get_result::Result as KeyResult},
 };
-use holdfast_raft::CallError;
+use holdfast_raft::{CallError, Deadline, Peers};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::cache::router::Router;
 
@@ -33,7 +36,17 @@ part! {
         router: Router,
         /// The members that are not waited for, and until when on the monotonic clock.
         lagging: Mutex<HashMap<u64, Duration>> = Mutex::default(),
+        /// The call to each member that further writes can still join.
+        open_calls: Mutex<HashMap<u64, OpenCall>> = Mutex::default(),
     }
+}
+
+/// A call that has not been sent.
+struct OpenCall {
+    /// Covers all of its writes.
+    token: Token,
+    /// Closes without becoming true if the write that makes the call is cancelled.
+    has_ended: watch::Receiver<bool>,
 }
 
 impl Propagation {
@@ -49,14 +62,6 @@ impl Propagation {
         };
         let clock = self.router.clock();
         let deadline = clock.deadline(CONFIRM_TIMEOUT);
-        // A member answers a session read only once it has reached the token.
-        let read = ReadRequest {
-            consistency: v1::Consistency::Session.into(),
-            on_behind: v1::OnBehind::Error.into(),
-            token: token.encode(),
-            only_if_cached: true,
-            ..Default::default()
-        };
         let mut others: Vec<u64> = peers.members().iter().map(|member| member.id).collect();
         others.retain(|id| is_asked(*id));
         {
@@ -64,37 +69,13 @@ impl Propagation {
             lagging.retain(|_, until| clock.monotonic() < *until);
             others.retain(|id| *id != peers.identity().node_id && !lagging.contains_key(id));
         }
-        let mut probes = self.key_of_each_shard();
-        // Another shard may be unavailable, which must not make its holders count as lagging.
-        probes.retain(|shard, _| token.revision(*shard) > 0);
-        let (peers, deadline, read, probes) = (&peers, &deadline, &read, &probes);
-        let confirmations = others.into_iter().map(|id| async move {
-            let read = ReadRequest {
-                keys: self.probes_for(id, probes),
-                ..read.clone()
-            };
-            if read.keys.is_empty() {
-                return;
-            }
-            loop {
-                let response = peers.call(peers.header(id, 0), deadline, read.clone());
-                match response.await {
-                    Ok(response) if !is_behind(&response) => return,
-                    Ok(_) | Err(CallError::Refused(_)) if !deadline.has_passed() => {
-                        tokio::time::sleep(RETRY_PAUSE).await
-                    }
-                    Ok(_) | Err(_) => break,
-                }
-            }
-            let until = clock.monotonic() + SKIPPED_FOR;
-            self.lagging.lock().insert(id, until);
-        });
-        join_all(confirmations).await;
+        let confirm = |id| self.confirm(&peers, id, token, &deadline);
+        join_all(others.into_iter().map(confirm)).await;
         let mut unapplied = Vec::new();
         for route in self.router.routes() {
             let revision = token.revision(route.shard());
             let is_applied = match route.local() {
-                Some(replica) => replica.wait_for_revision(revision, deadline).await.is_ok(),
+                Some(replica) => replica.wait_for_revision(revision, &deadline).await.is_ok(),
                 None => {
                     let has_confirmed = |id: &u64| !self.lagging.lock().contains_key(id);
                     revision == 0 || route.holders().first().is_some_and(has_confirmed)
@@ -107,14 +88,81 @@ impl Propagation {
         unapplied
     }
 
-    /// Returns the keys of the shards that a member serves.
-    fn probes_for(&self, member: u64, probes: &BTreeMap<ShardId, Bytes>) -> Vec<Bytes> {
+    /// Waits until a member has reached `token`, or counts as lagging.
+    async fn confirm(&self, peers: &Peers, member: u64, token: &Token, deadline: &Deadline) {
+        match self.join_or_open(member, token) {
+            ControlFlow::Break(mut has_ended) => {
+                if has_ended.wait_for(|has_ended| *has_ended).await.is_err() {
+                    self.ask(peers, member, token, deadline).await;
+                }
+            }
+            ControlFlow::Continue(has_ended) => {
+                // The other writes of the same log entry are ready to run.
+                tokio::task::yield_now().await;
+                let call = self.open_calls.lock().remove(&member);
+                let token = call.as_ref().map_or(token, |call| &call.token);
+                self.ask(peers, member, token, deadline).await;
+                has_ended.send_replace(true);
+            }
+        }
+    }
+
+    /// Adds `token` to the member's open call, or else opens one that the caller must make.
+    fn join_or_open(
+        &self,
+        member: u64,
+        token: &Token,
+    ) -> ControlFlow<watch::Receiver<bool>, watch::Sender<bool>> {
+        let mut open_calls = self.open_calls.lock();
+        if let Some(call) = open_calls.get_mut(&member)
+            && call.has_ended.has_changed().is_ok()
+        {
+            call.token.merge(token);
+            return ControlFlow::Break(call.has_ended.clone());
+        }
+        let (sender, has_ended) = watch::channel(false);
+        let token = token.clone();
+        open_calls.insert(member, OpenCall { token, has_ended });
+        ControlFlow::Continue(sender)
+    }
+
+    async fn ask(&self, peers: &Peers, member: u64, token: &Token, deadline: &Deadline) {
+        // A member answers a session read only once it has reached the token.
+        let read = ReadRequest {
+            keys: self.probes_for(member, token),
+            consistency: v1::Consistency::Session.into(),
+            on_behind: v1::OnBehind::Error.into(),
+            token: token.encode(),
+            only_if_cached: true,
+            ..Default::default()
+        };
+        if read.keys.is_empty() {
+            return;
+        }
+        loop {
+            let response = peers.call(peers.header(member, 0), deadline, read.clone());
+            match response.await {
+                Ok(response) if !is_behind(&response) => return,
+                Ok(_) | Err(CallError::Refused(_)) if !deadline.has_passed() => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
+                Ok(_) | Err(_) => break,
+            }
+        }
+        let until = self.router.clock().monotonic() + SKIPPED_FOR;
+        self.lagging.lock().insert(member, until);
+    }
+
+    /// Returns a key of each shard of the token that a member serves. Another shard may be unavailable, which
+    /// must not make its holders count as lagging.
+    fn probes_for(&self, member: u64, token: &Token) -> Vec<Bytes> {
         let serves = |shard| {
             let route = self.router.route_to(shard);
-            !self.router.is_placed() || route.is_some_and(|it| it.holders().contains(&member))
+            !self.router.is_placed() || route.is_some_and(|route| route.holders().contains(&member))
         };
-        let served = probes.iter().filter(|(shard, _)| serves(**shard));
-        served.map(|(_, key)| key.clone()).collect()
+        let mut probes = self.key_of_each_shard();
+        probes.retain(|shard, _| token.revision(*shard) > 0 && serves(*shard));
+        probes.into_values().collect()
     }
 
     fn key_of_each_shard(&self) -> BTreeMap<ShardId, Bytes> {
