@@ -66,6 +66,13 @@ def test_bad_trace_is_refused(load, content, options, message):
         load(content, options)
 
 
+def test_busy_trace_outlasts_its_warm_up_at_its_rate():
+    busy = trace.load(str(traces.BUSY_TRACE), traces.BUSY_OPTIONS)
+    _, measured = traces.split(busy)
+    assert measured.reads[-1].seconds > 2 * busy.ttl_seconds
+    assert len(measured.reads) / measured.reads[-1].seconds == pytest.approx(2_000, rel=0.01)
+
+
 def test_driver_counts_each_outcome():
     # Each origin stands in for its own cache.
     origins = {"miss": Origin(new_value), "stale": Origin(lambda: b"%f" % (time.monotonic() - 60))}

@@ -44,6 +44,7 @@ PARTS = {
     "unchanged": Part(unchanged.run, depends_on_speed=False),
     "origin": Part(outage.run, peers=("nginx", "varnishd"), depends_on_speed=False, uses_valkey=False),
     "traces": Part(traces.run, peers=("nginx",), uses_valkey=False),
+    "busy-trace": Part(traces.run_busy, peers=("nginx",), uses_valkey=False),
     "saturation": Part(saturation.run, depends_on_speed=False),
 }
 DEFAULT_PARTS = [name for name in PARTS if name not in ("saturation", "traces")]

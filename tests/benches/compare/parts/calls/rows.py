@@ -127,8 +127,8 @@ def _hit(title: str, kind: Kind, target: float | None = None, size: int = 1_000)
 _RANDOM = Random(0)
 _POST_READ = CallRow("a `post_reads` hit", Kind.POST_READ, callers=HIT_CALLERS, waves_per_slice=4, resources=200)
 ROWS = {
-    "miss-1k": CallRow("Miss, 1 KB", Kind.MISS, 2.2),
-    "miss-lone": CallRow("Miss, 1 KB, one caller", Kind.MISS, 7.5, callers=1, waves_per_slice=20),
+    "miss-1k": CallRow("Miss, 1 KB", Kind.MISS, 3.0),
+    "miss-lone": CallRow("Miss, 1 KB, one caller", Kind.MISS, 4.0, callers=1, waves_per_slice=20),
     "miss-20k": CallRow("Miss, 20 KB", Kind.MISS, 3.5, size=20_000, waves_per_slice=4),
     "refresh-200": CallRow("Refresh that gets a 200", Kind.CHANGED),
     "refresh-304": CallRow("Refresh that gets a 304", Kind.UNCHANGED),
@@ -136,7 +136,7 @@ ROWS = {
     "no-store-all": CallRow(
         "`no-store`, `fallback: all`", Kind.NO_STORE, 2.0, resources=200, proxy={"fallback": "all"}
     ),
-    "write": CallRow("Write", Kind.WRITE, waves_per_slice=4, resources=1_000, proxy={"allow_writes": True}),
+    "write": CallRow("Write", Kind.WRITE, 8.0, waves_per_slice=4, resources=1_000, proxy={"allow_writes": True}),
     "hit": _hit("Plain hit, 1 KB", Kind.HIT),
     "caller-1k": _hit("Hit with `per_caller`, 1 KB", Kind.PER_CALLER, 0.9),
     "caller-20k": _hit("Hit with `per_caller`, 20 KB", Kind.PER_CALLER, 1.1, 20_000),

@@ -1,14 +1,17 @@
-"""Replays the files of `--trace`, all at the same time, each against its own caches."""
+"""Replays traces: the files of `--trace` at the same time, and a busy one against one cache at a time."""
 
 import random
+from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
 
 from harness.report import BenchmarkError, progress
 from harness.units import decimal
 
 from ...comparison import Comparison, Target, spread
 from ...settings import PLAIN, Settings
-from ...trace import Trace
+from ...trace import Trace, load
 from . import driver
 from .caches import API_VALUE_BYTES, INSTANCES, THREE_NGINX, Cache, Testbed, refresh_modes
 from .driver import Phase, Read
@@ -18,6 +21,10 @@ UPSTREAM = {"max_concurrent": 512}
 POLICY = {"stale_while_revalidate": "forever"}
 LATE_SHARE_MAX = 0.05
 CPU_TARGET = Target(1.5, is_upper=True)
+# Its credit is below. Each line is the number of a product page.
+BUSY_TRACE = Path(__file__).with_name("web07.txt.xz")
+BUSY_RATE = 2_000
+BUSY_OPTIONS = [f"rate={BUSY_RATE}", "ttl=10", "warm-up=12", "latency=0.05"]
 # The credits of the public traces, by the start of their file names.
 CREDITS = {
     "nasa-": "The NASA traces are 10,000 requests each from the Kennedy Space Center's server in July and August "
@@ -35,22 +42,44 @@ def run(settings: Settings, report: Comparison) -> None:
         progress(f"the replay takes {max(trace.reads[-1][0] for trace in settings.traces):,.0f} s")
         driver.drive(runs, stack)
     measured = [phases[-1] for _, phases in runs]
+    _report("Traces", "The TTL is that after the speed-up.", settings.traces, measured, settings, report)
+
+
+def run_busy(settings: Settings, report: Comparison) -> None:
+    """Two cores cannot serve all caches at this rate, so they take turns."""
+    trace = replace(load(str(BUSY_TRACE), BUSY_OPTIONS), name="web07")
+    phases = split(trace)
+    with ExitStack() as stack:
+        caches = start(settings, stack, trace)
+        for cache in caches:
+            driver.drive([([cache], phases)], stack)
+            # Holdfast would go on refreshing while the next cache is measured.
+            for server in cache.servers:
+                server.process.kill()
+    measured = replace(phases[-1], late_reads=phases[-1].late_reads // len(caches))
+    summary = f"Each cache in turn gets {BUSY_RATE:,} reads a second."
+    _report("A busy trace", summary, [trace], [measured], settings, report)
+
+
+def _report(
+    title: str, summary: str, traces: Sequence[Trace], measured: Sequence[Phase], settings: Settings, report: Comparison
+) -> None:
     credits = [text for name, text in CREDITS.items() if any(phase.name.startswith(name) for phase in measured)]
     introduction = (
-        f"The TTL is that after the speed-up. A response has {decimal(API_VALUE_BYTES)}. The CPU is that of all "
-        f"instances, with their idle cost.\n{driver.describe(measured)}"
+        f"{summary} A response has {decimal(API_VALUE_BYTES)}. The CPU is that of all instances, with their idle "
+        f"cost.\n{driver.describe(measured)}"
     )
     report.section(
-        "Traces",
+        title,
         "\n\n".join([introduction, *credits]),
         ["Trace", "Speed", "TTL", "Reads", *measured[0].header(), "CPU per read (µs)"],
         [
             [trace.name, f"{trace.speed:g}", f"{trace.ttl_seconds:.3g} s", f"{len(phase.reads):,}", *row, cpu]
-            for trace, phase in zip(settings.traces, measured, strict=True)
+            for trace, phase in zip(traces, measured, strict=True)
             for row, cpu in zip(phase.rows(), _cpu_per_read(phase), strict=True)
         ],
     )
-    for trace, phase in zip(settings.traces, measured, strict=True):
+    for trace, phase in zip(traces, measured, strict=True):
         # The builds come first.
         ours, *second = (phase.against_nginx("cpu_seconds", name) for name in [*phase.counts][: len(settings.builds)])
         if THREE_NGINX in phase.counts:
