@@ -291,6 +291,21 @@ def test_head_stays_a_head_and_survives_an_outage(api, port):
     assert call(port, "/link").status == 503
 
 
+def test_pause_does_not_extend_a_stale_window(start, own_api, stack):
+    [node] = start({"url": own_api.url}, version=2)
+    pool = stack.enter_context(ThreadPoolExecutor(1))
+    brief = {"Cache-Control": "max-age=1, stale-while-revalidate=2"}
+    own_api.routes["/rate"] = after(0.5, (200, brief, b"old"))
+    read = pool.submit(call, node.proxy_port, "/rate")
+    until(lambda: own_api.seen("/rate"))
+    node.process.send_signal(SIGSTOP)
+    time.sleep(3.5)
+    own_api.routes["/rate"] = after(0.5, (200, brief, b"new"))
+    node.process.send_signal(SIGCONT)
+    assert read.result().body == b"old"
+    assert call(node.proxy_port, "/rate").body == b"new"
+
+
 def test_ranges_and_validators_of_an_unstorable_response_pass(start, own_api):
     [node] = start({"url": own_api.url}, version=2)
     private = {"Cache-Control": "private", "ETag": '"1"'}
@@ -335,6 +350,33 @@ def test_read_after_a_write_does_not_wait_for_an_earlier_call(api, port, stack):
     released.set()
     assert earlier.result().body == b"old"
     assert call(port, "/order").body == b"new"
+
+
+@pytest.mark.parametrize("earlier", [(200, FRESH, b"earlier"), (404, {}, b"gone")], ids=["stored", "withdrawn"])
+def test_later_of_two_calls_that_a_write_overtakes_is_kept_as_stale(start, own_api, stack, earlier):
+    [node] = start({"url": own_api.url}, version=2)
+    port = node.proxy_port
+    own_api.routes["/stock"] = (200, {"Cache-Control": "no-cache"}, b"first")
+    assert stored(port, "/stock").body == b"first"
+    pool = stack.enter_context(ThreadPoolExecutor(2))
+    reads = []
+    for response in (earlier, (200, FRESH, b"later")):
+        released = threading.Event()
+        stack.callback(released.set)
+        own_api.routes["/stock"] = lambda _, released=released, response=response: released.wait() and response
+        reads.append((released, pool.submit(call, port, "/stock"), response[2]))
+        until(lambda: len(own_api.seen("/stock")) == 1 + len(reads))
+    own_api.routes["/stock"] = (200, {}, b"written")
+    assert call(port, "/stock?reserve=1", "POST", b"1").status == 200
+    own_api.routes["/stock"] = DOWN
+    for released, read, body in reads:
+        released.set()
+        assert read.result().body == body
+        # A scan commits the pending fill.
+        assert call(node.client_port, "/v1/kv?prefix=api/stock&keys_only=true").status == 200
+    response = call(port, "/stock")
+    assert (response.status, response.body) == (200, b"later")
+    assert "STALE_ON_ERROR" in response.headers["Cache-Status"]
 
 
 def test_readers_of_a_no_cache_response_make_few_calls(api, ports):

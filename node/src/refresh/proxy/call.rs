@@ -145,6 +145,7 @@ impl OriginCalls {
             purpose,
             stored,
             revision,
+            stale_after: None,
             position: claim.fills.next_position(),
             began: self.node().clock.monotonic(),
             began_at: replica.now(),

@@ -133,7 +133,7 @@ impl Call<'_> {
         self.can_keep().then(|| self.calls.fill_term(replica))
     }
 
-    /// Moves the call's revision past the fills of this node's earlier calls, as long as nothing else has changed
+    /// Moves the call's fence past the fills of this node's earlier calls, as long as nothing else has written
     /// the key. Returns whether there were any.
     fn skip_own_fills(&mut self, exchange: &Exchange) -> bool {
         let fills = self.claim.fills.revisions.lock().clone();
@@ -143,14 +143,19 @@ impl Call<'_> {
         let began = self.revision;
         let mut tags = self.policy_tags().unwrap_or_default();
         tags.extend(fields::tags(&exchange.response.headers));
+        let key = &self.claim.key;
+        let replica = &self.flight.replica;
         for fill in fills.into_iter().filter(|fill| *fill > began) {
-            let replica = &self.flight.replica;
-            if replica.unchanged_until(&self.claim.key, &tags, self.revision) + 1 < fill {
+            let fence = self.stale_after.unwrap_or(self.revision);
+            if replica.unchanged_until(key, &tags, self.revision) + 1 >= fill {
+                self.revision = fill;
+            } else if replica.unwritten_until(key, &tags, fence) + 1 >= fill {
+                self.stale_after = Some(fill);
+            } else {
                 break;
             }
-            self.revision = fill;
         }
-        self.revision > began
+        self.revision > began || self.stale_after.is_some()
     }
 
     /// Like [`Self::skip_own_fills`], for the older responses that other nodes have committed.

@@ -59,6 +59,8 @@ pub(super) struct Call<'a> {
     pub(super) stored: Option<Stored>,
     /// Any change to the key after this revision wins over the response.
     pub(super) revision: Revision,
+    /// See [`FetchAttempt::stale_after`].
+    pub(super) stale_after: Option<Revision>,
     /// Its position among the key's calls, in the order of their starts.
     pub(super) position: u64,
     /// On the monotonic clock.
@@ -246,6 +248,7 @@ impl<'a> Call<'a> {
             proxy: Some(self.rules.proxy),
             term,
             started: self.revision,
+            stale_after: self.stale_after,
             is_probe: self.flight.is_probe(),
             stored: self.stored.as_ref().map(|stored| &stored.view),
             live: self.live().map(|stored| &stored.view),

@@ -11,8 +11,8 @@ use crate::{
     error::ReadManyError,
     runtime::task::blocking_io,
     state::{
-        ChangeKind, InMemory, KeyLease, MemoryReader, Preloaded, ScanContent, Scanned, State, View,
-        record::DueKind,
+        Change, ChangeKind, InMemory, KeyLease, MemoryReader, Preloaded, ScanContent, Scanned,
+        State, View, record::DueKind,
     },
 };
 
@@ -238,20 +238,41 @@ impl Replica {
         &self,
         key: &Key,
         tags: &[String],
-        mut revision: Revision,
+        revision: Revision,
         mut is_ignored: impl FnMut(&View) -> bool,
+    ) -> Revision {
+        self.revision_before_change(key, tags, revision, |change| {
+            matches!((&change.what, change.cause), (ChangeKind::Key(fetch), ChangeCause::Refresh)
+                if fetch.view().is_some_and(|view| is_ignored(&view)))
+        })
+    }
+
+    /// Like [`Self::unchanged_until`], but continues past invalidations.
+    #[doc(hidden)]
+    pub fn unwritten_until(&self, key: &Key, tags: &[String], revision: Revision) -> Revision {
+        self.revision_before_change(key, tags, revision, |change| match change.what {
+            ChangeKind::Scope { deletes, .. } => !deletes,
+            ChangeKind::Key(_) => change.cause == ChangeCause::Invalidate,
+            ChangeKind::Keys(_) => false,
+        })
+    }
+
+    /// Follows the change feed up to the first change to the key or to one of `tags`, unless that `is_ignored`.
+    fn revision_before_change(
+        &self,
+        key: &Key,
+        tags: &[String],
+        mut revision: Revision,
+        mut is_ignored: impl FnMut(&Change) -> bool,
     ) -> Revision {
         while let Ok(Some(part)) = self.changes_after(revision) {
             for change in part.after(revision) {
                 let is_affected = match (&change.what, change.cause) {
                     (ChangeKind::Scope { scope, .. }, _) => scope.has_in_any_database(key, tags),
                     (_, ChangeCause::Sweep | ChangeCause::Evict) => false,
-                    (ChangeKind::Key(fetch), ChangeCause::Refresh) if fetch.key() == &key[..] => {
-                        !fetch.view().is_some_and(|view| is_ignored(&view))
-                    }
                     _ => change.keys().iter().any(|it| it.key() == &key[..]),
                 };
-                if is_affected {
+                if is_affected && !is_ignored(change) {
                     return revision;
                 }
                 revision = change.revision;

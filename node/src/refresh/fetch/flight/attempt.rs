@@ -50,6 +50,9 @@ pub(in crate::refresh) struct FetchAttempt<'a> {
     /// The term in which the result is committed, or `NO_TERM` in failover mode.
     pub(in crate::refresh) term: u64,
     pub(in crate::refresh) started: Revision,
+    /// The commit of an earlier call, with only invalidations between `started` and it. The result replaces that
+    /// call's, and is stored as stale.
+    pub(in crate::refresh) stale_after: Option<Revision>,
     /// The call probes an upstream whose breaker is half open.
     pub(in crate::refresh) is_probe: bool,
     /// The stored entry, even if it is kept only for revalidation.
@@ -140,9 +143,11 @@ impl FetchAttempt<'_> {
             FetchedBody::Same(stored) => stored.validators(),
             FetchedBody::New(_) | FetchedBody::Nothing => None,
         };
-        let lifetime = self.lifetime(response, response.validators.is_some() || known.is_some());
+        let mut lifetime =
+            self.lifetime(response, response.validators.is_some() || known.is_some());
         let took_ms = millis(response.took.saturating_add(waited));
         let age_ms = millis(response.control.age);
+        self.allow_for_late_commit(&mut lifetime, response, waited);
         let source = self.source.stored(self.flight.replica.feature_level());
         let patched = self.stored.filter(|_| response.patch.is_some());
         match (&response.body, patched) {
@@ -497,7 +502,7 @@ impl FetchAttempt<'_> {
     pub(in crate::refresh) fn commit(&self, result: commit_fetch::Result) -> CommitFetch {
         CommitFetch {
             key: self.flight.key.clone().into(),
-            fetch_started_revision: self.started,
+            fetch_started_revision: self.stale_after.unwrap_or(self.started),
             term: self.term,
             result: Some(result),
             fetched_by: self.flight.replica.node_id(),

@@ -85,8 +85,12 @@ impl FetchAttempt<'_> {
             tags: response.tags.clone(),
         };
         let op = Op::CommitFetch(self.commit(commit_fetch::Result::Withdrawn(withdrawn)));
-        let revision = match commit(&self.flight.replica, op).await {
-            Ok(Some(outcome::Result::Done(done))) if !done.is_overtaken => done.revision,
+        let written = commit(&self.flight.replica, op).await;
+        if let Ok(Some(outcome::Result::Done(done))) = &written {
+            self.flight.set_committed(done.revision);
+        }
+        let revision = match written {
+            Ok(Some(outcome::Result::Done(done))) if !self.is_overtaken(&done) => done.revision,
             Ok(Some(outcome::Result::Done(_) | outcome::Result::Fenced(_))) => {
                 return self.hand_over_overtaken(response, unstored);
             }
@@ -96,7 +100,6 @@ impl FetchAttempt<'_> {
                 return Some(self.failed(class, "the withdrawn value could not be deleted"));
             }
         };
-        self.flight.set_committed(revision);
         self.queue.gate.failures.forget(&self.flight.key);
         if matches!(response.body, FetchedBody::Nothing) && unstored.is_none() {
             return Some(self.not_found());
@@ -179,7 +182,7 @@ impl FetchAttempt<'_> {
             flight.set_committed(done.revision);
         }
         let (outcome, label) = match written {
-            Ok(Some(outcome::Result::Done(done))) if done.is_overtaken => {
+            Ok(Some(outcome::Result::Done(done))) if self.is_overtaken(&done) => {
                 (CommitOutcome::Overtaken, stored_label)
             }
             Ok(Some(outcome::Result::Done(done))) => {
@@ -205,6 +208,10 @@ impl FetchAttempt<'_> {
         };
         self.node.metrics.commit(label);
         outcome
+    }
+
+    fn is_overtaken(&self, done: &peer::Done) -> bool {
+        done.is_overtaken || self.stale_after.is_some()
     }
 
     /// Keeps the result in the overlay, by the rules that a leader stores it by. Waiters get the

@@ -87,6 +87,35 @@ impl FetchAttempt<'_> {
         }
     }
 
+    /// Takes from a lifetime what the response has lost on this node. Apply would restart its stale window.
+    pub(super) fn allow_for_late_commit(
+        &self,
+        lifetime: &mut Lifetime,
+        response: &CallResult,
+        waited: Duration,
+    ) {
+        if self.proxy.is_none() {
+            return;
+        }
+        let took = response.took.saturating_add(waited);
+        let age_ms = millis(took.saturating_add(response.control.age));
+        let delay_ms = millis(if response.may_lag { took } else { waited });
+        let overdue_ms = age_ms.saturating_sub(lifetime.fresh_ms).min(delay_ms);
+        if lifetime.stale_while_revalidate_ms != FOREVER {
+            lifetime.stale_while_revalidate_ms = lifetime
+                .stale_while_revalidate_ms
+                .saturating_sub(overdue_ms);
+        }
+        if overdue_ms > lifetime.min_refresh_interval_ms || self.stale_after.is_some() {
+            lifetime.fresh_ms = 0;
+        }
+        if self.stale_after.is_some() {
+            // An entry that is due at its commit counts as invalidated.
+            lifetime.refresh_after_ms = 0;
+            lifetime.min_refresh_interval_ms = 0;
+        }
+    }
+
     fn has_strict_ttl(&self, response: &CallResult) -> bool {
         response.control.lifetime.is_none()
             && directives::has_strict_ttl(
