@@ -291,6 +291,35 @@ def test_head_stays_a_head_and_survives_an_outage(api, port):
     assert call(port, "/link").status == 503
 
 
+def test_head_gets_the_newer_of_its_two_stored_responses(api, port):
+    def publish(version, control):
+        api.routes["/release"] = (200, {"Cache-Control": control, "X-Version": version}, b"download")
+
+    def head():
+        return call(port, "/release", "HEAD").headers["X-Version"]
+
+    publish("1", "max-age=600")
+    assert head() == "1"
+    time.sleep(1)
+    publish("2", "max-age=1")
+    assert call(port, "/release").status == 200
+    assert head() == "2"
+    # Now only the first response is fresh.
+    api.routes["/release"] = after(0.5, api.routes["/release"])
+    time.sleep(2.5)
+    assert head() == "2"
+
+
+def test_head_does_not_return_to_an_older_response_to_get(api, port):
+    api.routes["/nightly"] = (200, FRESH | {"X-Version": "1"}, b"download")
+    assert stored(port, "/nightly").status == 200
+    time.sleep(1.2)
+    api.routes["/nightly"] = (200, FRESH | {"X-Version": "2"}, b"download")
+    assert call(port, "/nightly", "HEAD", Cache_Control="no-cache").headers["X-Version"] == "2"
+    assert call(port, "/nightly", "HEAD").headers["X-Version"] == "2"
+    assert len(api.seen("/nightly")) == 2
+
+
 def test_pause_does_not_extend_a_stale_window(start, own_api, stack):
     [node] = start({"url": own_api.url}, version=2)
     pool = stack.enter_context(ThreadPoolExecutor(1))

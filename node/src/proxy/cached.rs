@@ -84,6 +84,9 @@ impl<'a> CachedRead<'a> {
         if control.no_cache || control.only_if_cached || control.max_age.is_some() {
             return None;
         }
+        if self.is_sent_as_head() && self.lookup.of_head().has_own_response() {
+            return None;
+        }
         let (entry, operation) = self.lookup.fresh_hit()?;
         Some(self.responder().stored(entry, Provenance::Cache, operation))
     }
@@ -107,16 +110,11 @@ impl<'a> CachedRead<'a> {
     async fn answer(&mut self, operation: &Arc<Operation>) -> Result<ProxiedResponse, ProxyError> {
         self.id = rand::random();
         self.lookup.choose_key();
-        if self.request.head.method == Method::HEAD
-            && self.request.settings().version >= ConfigVersion::V2
-        {
-            let whole = self.lookup.find(operation, None).await.ok().flatten();
-            if let Some(entry) = whole.filter(|entry| self.accepts(entry))
-                && let Some(served) = self.serve(entry, Provenance::Cache, operation).await?
-            {
+        if self.is_sent_as_head() {
+            if let Some(served) = Box::pin(self.serve_head_from_get(operation)).await? {
                 return Ok(served);
             }
-            self.lookup.turn_to_head();
+            self.lookup = self.lookup.of_head();
         }
         for _ in 0..ROUNDS_MAX {
             if let ControlFlow::Break(response) = self.look_up_or_call(operation).await? {
@@ -124,6 +122,38 @@ impl<'a> CachedRead<'a> {
             }
         }
         self.pass(operation).await
+    }
+
+    fn is_sent_as_head(&self) -> bool {
+        self.request.head.method == Method::HEAD
+            && self.request.settings().version >= ConfigVersion::V2
+    }
+
+    /// Answers a HEAD from the response to GET, if it can. An earlier HEAD may have got that response or its
+    /// own, so the older of the two is passed over.
+    async fn serve_head_from_get(
+        &mut self,
+        operation: &Arc<Operation>,
+    ) -> Result<Option<ProxiedResponse>, Error> {
+        let whole = self.lookup.find(operation, None).await.ok().flatten();
+        let Some(whole) = whole.filter(|whole| !whole.is_copy()) else {
+            return Ok(None);
+        };
+        let own = self.lookup.of_head().find(operation, None).await;
+        let own_age_ms = own.ok().flatten().map(|own| own.answer.age_ms);
+        let age_ms = whole.answer.age_ms;
+        if own_age_ms.is_some_and(|own_age_ms| own_age_ms < age_ms) {
+            return Ok(None);
+        }
+        // Other nodes cannot see a pending fill, and would still serve the response to HEAD.
+        if self.accepts(&whole) && (whole.pending.is_none() || own_age_ms.is_none()) {
+            return self.serve(whole, Provenance::Cache, operation).await;
+        }
+        if own_age_ms.is_some() {
+            let max_age = self.control.max_age.unwrap_or(u64::MAX);
+            self.control.max_age = Some(max_age.min(age_ms / 1000));
+        }
+        Ok(None)
     }
 
     async fn look_up_or_call(&mut self, operation: &Arc<Operation>) -> Step {

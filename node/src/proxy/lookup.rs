@@ -106,11 +106,12 @@ impl<'a> EntryLookup<'a> {
         }
     }
 
-    /// Turns from the response to GET to the response to HEAD.
-    pub(super) fn turn_to_head(&mut self) {
-        self.earlier_account = None;
-        self.is_head = true;
-        self.follow_first_response();
+    /// Returns the lookup of the URL's response to HEAD.
+    pub(super) fn of_head(&self) -> Self {
+        let mut head = Self::new(self.proxy, self.request, self.trace);
+        head.is_head = true;
+        head.follow_first_response();
+        head
     }
 
     pub(super) fn turn_to_variant(&mut self, selection: &[u8]) {
@@ -349,7 +350,7 @@ impl<'a> EntryLookup<'a> {
         earlier
     }
 
-    fn has_own_response(&self) -> bool {
+    pub(super) fn has_own_response(&self) -> bool {
         self.peek(&self.key)
             .is_some_and(|response| self.is_own(&response))
     }

@@ -152,9 +152,13 @@ impl Call<'_> {
         Some(PendingFill::new(view, self.began))
     }
 
-    /// Returns whether the commit may wait for others. Other nodes can get a pending fill only from the leader.
+    /// Returns whether the commit may wait for others. Other nodes can get a pending fill only from the leader,
+    /// and do not ask it about a HEAD that a response to GET can answer.
     fn may_group(&self) -> bool {
-        self.flight.replica.leads().is_some() && !self.claim.call.is_awaited.load(Ordering::Relaxed)
+        let call = &self.claim.call;
+        self.flight.replica.leads().is_some()
+            && !call.is_awaited.load(Ordering::Relaxed)
+            && !call.request.is_head
     }
 
     /// Returns how long the readers wait for the commit.
