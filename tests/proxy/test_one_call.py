@@ -59,6 +59,21 @@ def test_late_response_replaces_the_one_that_its_reader_left_with(api, port, sta
     until(lambda: cached(port, "/list").body == b"new")
 
 
+def test_read_returns_to_its_call_if_another_variant_has_replaced_its_response(api, port, stack):
+    headers = {"Cache-Control": "max-age=1", "Vary": "User-Agent"}
+    api.routes["/menu"] = (200, headers, b"old")
+    assert call(port, "/menu", User_Agent="desktop").body == b"old"
+    time.sleep(2.5)
+    api.routes["/menu"] = after(SLOW + 1, (200, headers, b"new"))
+    read = stack.enter_context(ThreadPoolExecutor(1)).submit(call, port, "/menu", User_Agent="desktop")
+    until(lambda: len(api.seen("/menu")) == 2)
+    api.routes["/menu"] = (200, headers, b"short")
+    assert call(port, "/menu", "PUT", b"new").status == 200
+    assert call(port, "/menu", User_Agent="phone").body == b"short"
+    assert read.result().body == b"new"
+    assert len(api.seen("/menu")) == 4
+
+
 def test_call_outlives_its_caller(api, port):
     api.routes["/left"] = after(1, (200, FRESH, b"left"))
     with closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:

@@ -43,8 +43,6 @@ pub(super) struct CachedRead<'a> {
     sends_range: bool,
     /// Lets the read return to its own call. It is 0 until the read needs one.
     id: u64,
-    /// It has left a call that the leader makes, and must return there whatever is predicted by now.
-    has_left_shared_call: bool,
 }
 
 /// What a read remembers of the stored entry while it waits for the origin. The value would take buffer space.
@@ -73,7 +71,6 @@ impl<'a> CachedRead<'a> {
             is_outdated: false,
             sends_range: false,
             id: 0,
-            has_left_shared_call: false,
         }
     }
 
@@ -187,17 +184,36 @@ impl<'a> CachedRead<'a> {
             entry => entry,
         };
         let passed_over = self.passed_over(entry.as_ref());
-        let read = self.read(entry.as_ref(), passed_over);
+        let mut read = self.read(entry.as_ref(), passed_over);
         drop(entry);
+        loop {
+            if let Some(step) = self.call(&read, passed_over, operation).await? {
+                return Ok(step);
+            }
+            self.is_outdated = true;
+            read.is_outdated = true;
+            read.has_stored = false;
+            read.fallback = StoredUse::Unspecified;
+        }
+    }
+
+    /// Waits for the origin. Returns `None` if the read has left its call for a stored response that is gone by
+    /// now, and must return to that call.
+    async fn call(
+        &mut self,
+        read: &ProxyRead,
+        passed_over: PassedOver,
+        operation: &Arc<Operation>,
+    ) -> Result<Option<ControlFlow<ProxiedResponse>>, ProxyError> {
         operation.release_buffers();
         let calls = self.proxy.node.refresher.origin_calls();
-        let forward = calls.forward(&read);
+        let forward = calls.forward(read);
         let reply = self
             .trace
             .clone()
             .within(operation.wait_for_origin(Box::pin(forward)));
         let fetched = Provenance::Upstream(passed_over.reason, FetchStatus::Succeeded);
-        match reply.await? {
+        let next = match reply.await? {
             Reply::OtherVariant(selection) => {
                 self.lookup.turn_to_variant(&selection);
                 Ok(ControlFlow::Continue(()))
@@ -224,14 +240,14 @@ impl<'a> CachedRead<'a> {
                     .serve_at(EntryRef::Logged(revision), fetched, operation)
                     .await
                 {
-                    return Ok(ControlFlow::Break(served));
+                    return Ok(Some(ControlFlow::Break(served)));
                 }
                 let Some(relayed) = Box::pin(held.fetch()).await else {
                     self.is_outdated = true;
-                    return Ok(ControlFlow::Continue(()));
+                    return Ok(Some(ControlFlow::Continue(())));
                 };
                 self.lookup.follow(Some(revision)).await;
-                self.relay(relayed, &read, passed_over, operation).await
+                self.relay(relayed, read, passed_over, operation).await
             }
             Reply::Response { relayed, revision } => {
                 if let Some(revision) = revision
@@ -240,31 +256,32 @@ impl<'a> CachedRead<'a> {
                         .serve_at(EntryRef::Logged(revision), fetched, operation)
                         .await
                 {
-                    return Ok(ControlFlow::Break(served));
+                    return Ok(Some(ControlFlow::Break(served)));
                 }
                 self.lookup.follow(revision).await;
-                self.relay(relayed, &read, passed_over, operation).await
+                self.relay(relayed, read, passed_over, operation).await
             }
             Reply::Failed {
                 fault,
                 relayed,
                 entry,
             } => {
+                // The search for a stored response may turn to another key.
+                let called = self.lookup.clone();
                 let stored = self.fall_back(&fault, entry, passed_over.reason, operation);
                 if let Some(served) = Box::pin(stored).await {
-                    return Ok(ControlFlow::Break(served));
+                    return Ok(Some(ControlFlow::Break(served)));
                 }
-                // The read has left its call for a stored response that is gone by now, and returns to that call.
-                if fault.class == v1::FailureClass::Timeout && self.may_wait_longer(&read) {
-                    self.is_outdated = true;
-                    self.has_left_shared_call = !read.is_alone;
-                    return Ok(ControlFlow::Continue(()));
+                if fault.class == v1::FailureClass::Timeout && self.may_wait_longer(read) {
+                    self.lookup = called;
+                    return Ok(None);
                 }
                 let failed = self.responder().failure(&fault, relayed, operation);
                 Ok(ControlFlow::Break(failed?))
             }
             Reply::Unavailable => Ok(ControlFlow::Break(Box::pin(self.pass(operation)).await?)),
-        }
+        };
+        next.map(Some)
     }
 
     /// Returns whether an entry is served without asking the leader.
@@ -342,7 +359,7 @@ impl<'a> CachedRead<'a> {
             request: self.lookup.to_read(),
             max_age: self.max_age(),
             is_outdated: self.is_outdated || is_too_stale || purge.is_some(),
-            is_alone: (is_unshared && !self.has_left_shared_call) || self.sends_range,
+            is_alone: is_unshared || self.sends_range,
             has_stored: entry.is_some() || self.lookup.has_alternative_in_memory(),
             fallback,
             id: self.id,

@@ -36,6 +36,7 @@ const HOLDER_PATIENCE: Duration = Duration::from_secs(1);
 const HEAD_SELECTION: &[u8] = b":method, HEAD\n";
 
 /// The Gets of one request.
+#[derive(Clone)]
 pub(super) struct EntryLookup<'a> {
     proxy: &'a Proxy,
     request: &'a ProxiedRequest,

@@ -293,7 +293,9 @@ impl OriginCalls {
         let now = replica.now().max(filled_at);
         let live = stored.filter(|stored| stored.live().is_some());
         let other = live.and_then(|stored| stored.live()?.other_selection(&read.request));
-        if let Some(selection) = other {
+        if let Some(selection) = other
+            && self.state().calls.running_for(read).is_none()
+        {
             return ControlFlow::Break(Reply::OtherVariant(selection));
         }
         let limit = match live.map(|stored| (stored, wait_limit(read, rules, stored, now))) {
