@@ -13,6 +13,7 @@ mod links;
 mod members;
 mod moves;
 mod partitions;
+mod pending_fills;
 mod placement;
 mod rare_events;
 mod recovery;
@@ -176,6 +177,8 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     add_reports_a_removal_that_it_cannot_cancel => removals::late_add(),
     learner_leaves_a_cluster_that_lacks_voters => removals::learner_of_two_voters(),
     recovered_shard_repeats_no_index_or_version => recovery::from_the_last_replica(),
+    pending_fill_outlives_its_leader => pending_fills::lost_leader(),
+    read_after_a_reload_does_not_go_back => pending_fills::reload(),
     wiped_voter_is_replaced_and_removed => rare_events::wiped_voter(),
     power_loss_discards_only_unacknowledged_writes => rare_events::unsynced_writes().await,
     move_is_cancelled_while_a_map_is_delayed => rare_events::cancelled_move(),

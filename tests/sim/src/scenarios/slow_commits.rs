@@ -116,7 +116,7 @@ pub(super) fn value_too_large(setup: &mut Setup, world: World) -> Script {
 }
 
 /// Slows every disk, and waits until the cluster has adapted its timeouts.
-async fn slow_down_disks(world: World) {
+pub(super) async fn slow_down_disks(world: World) {
     leader(world).await;
     for node in NODES {
         world.slow_disk(node, Some(SYNC));

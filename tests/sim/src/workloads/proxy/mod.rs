@@ -14,7 +14,7 @@ mod clients;
 mod faults;
 mod model;
 mod origin;
-mod wire;
+pub(crate) mod wire;
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
@@ -33,10 +33,10 @@ use crate::world::{Placement, Setup, Workload, World};
 /// When clients stop sending requests.
 const DURATION: Duration = Duration::from_secs(80);
 /// The network's indexes of the origin's and the clients' machines.
-const ORIGIN: usize = 200;
-const CLIENTS: usize = 201;
+pub(crate) const ORIGIN: usize = 200;
+pub(crate) const CLIENTS: usize = 201;
 /// The port of the origin, and of each node's proxy.
-const PORT: u16 = 8080;
+pub(crate) const PORT: u16 = 8080;
 
 /// With `IS_DIRECT`, the clients call the origin themselves, so any violation is a false alarm.
 pub(crate) struct Proxy<const IS_DIRECT: bool> {

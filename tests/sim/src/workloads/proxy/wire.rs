@@ -7,51 +7,51 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
 /// A request or a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Message {
+pub(crate) struct Message {
     first_line: String,
     /// By name, in lower case.
-    pub(super) headers: BTreeMap<String, String>,
-    pub(super) body: String,
+    pub(crate) headers: BTreeMap<String, String>,
+    pub(crate) body: String,
 }
 
 impl Message {
-    pub(super) fn request(method: &str, target: &str) -> Self {
+    pub(crate) fn request(method: &str, target: &str) -> Self {
         Self::new(format!("{method} {target} HTTP/1.1")).with("host", "api.test")
     }
 
-    pub(super) fn response(status: u16) -> Self {
+    pub(crate) fn response(status: u16) -> Self {
         Self::new(format!("HTTP/1.1 {status} Status"))
     }
 
-    pub(super) fn with(mut self, name: &str, value: impl fmt::Display) -> Self {
+    pub(crate) fn with(mut self, name: &str, value: impl fmt::Display) -> Self {
         self.headers.insert(name.into(), value.to_string());
         self
     }
 
-    pub(super) fn with_json(mut self, body: impl fmt::Display) -> Self {
+    pub(crate) fn with_json(mut self, body: impl fmt::Display) -> Self {
         self.body = body.to_string();
         let length = self.body.len();
         self.with("content-type", "application/json")
             .with("content-length", length)
     }
 
-    pub(super) fn header(&self, name: &str) -> Option<&str> {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
     }
 
-    pub(super) fn method(&self) -> &str {
+    pub(crate) fn method(&self) -> &str {
         self.first_line.split(' ').next().unwrap_or_default()
     }
 
-    pub(super) fn target(&self) -> &str {
+    pub(crate) fn target(&self) -> &str {
         self.first_line.split(' ').nth(1).unwrap_or_default()
     }
 
-    pub(super) fn status(&self) -> u16 {
+    pub(crate) fn status(&self) -> u16 {
         self.target().parse().unwrap_or(0)
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let fields = self.headers.iter();
         let fields = fields.map(|(name, value)| format!("{name}: {value}\r\n"));
         let fields: String = fields.collect();
@@ -59,7 +59,7 @@ impl Message {
     }
 
     /// Reads a message without its body, which is all of a response to HEAD.
-    pub(super) async fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
+    pub(crate) async fn read_head(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
         let mut message = Self::new(read_line(stream).await?);
         while let Some((name, value)) = read_line(stream).await?.split_once(": ") {
             message = message.with(&name.to_ascii_lowercase(), value);
@@ -67,7 +67,7 @@ impl Message {
         Ok(message)
     }
 
-    pub(super) async fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
+    pub(crate) async fn read(stream: &mut BufReader<TcpStream>) -> io::Result<Self> {
         let mut message = Self::read_head(stream).await?;
         if message.status() == 304 {
             return Ok(message);
