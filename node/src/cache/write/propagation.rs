@@ -139,12 +139,17 @@ impl Propagation {
         if read.keys.is_empty() {
             return;
         }
+        let mut may_reconnect = true;
         loop {
             let response = peers.call(peers.header(member, 0), deadline, read.clone());
             match response.await {
                 Ok(response) if !is_behind(&response) => return,
                 Ok(_) | Err(CallError::Refused(_)) if !deadline.has_passed() => {
                     tokio::time::sleep(RETRY_PAUSE).await
+                }
+                // The error may be that of an attempt to connect from before the member came back.
+                Err(CallError::NeverSent(_)) if may_reconnect && !deadline.has_passed() => {
+                    may_reconnect = false;
                 }
                 Ok(_) | Err(_) => break,
             }
