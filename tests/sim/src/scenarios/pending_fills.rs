@@ -43,7 +43,7 @@ pub(super) fn lost_leader(setup: &mut Setup, world: World) -> Script {
     })
 }
 
-/// While syncs are slow, a caller on each node reloads a fresh response. Its next read gets the new one.
+/// While syncs are slow, a caller on each node reloads a fresh response. Its next reads get the new one.
 pub(super) fn reload(setup: &mut Setup, world: World) -> Script {
     configure(setup);
     script(world, async move {
@@ -60,8 +60,12 @@ pub(super) fn reload(setup: &mut Setup, world: World) -> Script {
             sleep(ms(2_000)).await;
             let reloaded = get(world, node, plain(node).with("cache-control", "no-cache")).await?;
             ensure!(reloaded.body == "second", "the reload got {reloaded}");
-            let next = get(world, node, plain(node)).await?;
-            ensure!(next.body == "second", "n{node} went back to {next}");
+            for other in (0..NODES.len()).map(|offset| (node + offset) % NODES.len()) {
+                let next = get(world, other, plain(node)).await?;
+                ensure!(next.body == "second", "n{other} went back to {next}");
+                // Another node applies a commit a moment later.
+                sleep(ms(100)).await;
+            }
         }
         Ok(())
     })
