@@ -423,6 +423,37 @@ def test_later_of_two_calls_that_a_write_overtakes_is_kept_as_stale(start, own_a
     assert "STALE_ON_ERROR" in response.headers["Cache-Status"]
 
 
+def test_commit_of_an_earlier_call_keeps_no_reader_from_a_later_one(start, own_api, stack):
+    [node] = start({"url": own_api.url}, version=2)
+    port = node.proxy_port
+    own_api.routes["/stock"] = (200, FRESH, b"first")
+    stored(port, "/stock")
+    pool = stack.enter_context(ThreadPoolExecutor(3))
+
+    def write_and_read(body):
+        own_api.routes["/stock"] = (200, {}, b"written")
+        assert call(port, "/stock", "POST", b"1").status == 200
+        released = threading.Event()
+        stack.callback(released.set)
+        own_api.routes["/stock"] = lambda _: released.wait() and (200, FRESH, body)
+        calls = len(own_api.seen("/stock"))
+        read = pool.submit(call, port, "/stock")
+        until(lambda: len(own_api.seen("/stock")) > calls)
+        return released, read
+
+    release_earlier, earlier = write_and_read(b"earlier")
+    release_later, later = write_and_read(b"later")
+    own_api.routes["/stock"] = (200, FRESH, b"needless")
+    release_earlier.set()
+    assert earlier.result().body == b"earlier"
+    # A scan commits the pending fill.
+    assert call(node.client_port, "/v1/kv?prefix=api/stock&keys_only=true").status == 200
+    joined = pool.submit(call, port, "/stock")
+    until(lambda: joined.done() or node.metric("flights_joined_total"))
+    release_later.set()
+    assert [read.result().body for read in (later, joined)] == [b"later", b"later"]
+
+
 def test_readers_of_a_no_cache_response_make_few_calls(api, ports):
     api.routes["/busy"] = after(0.5, (200, {"Cache-Control": "no-cache"}, b"busy"))
     stored(ports[0], "/busy")

@@ -146,7 +146,7 @@ impl OriginCalls {
             stored,
             revision,
             stale_after: None,
-            position: claim.fills.next_position(),
+            position: claim.take_position(),
             began: self.node().clock.monotonic(),
             began_at: replica.now(),
             was_paused: false,

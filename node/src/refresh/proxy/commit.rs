@@ -105,7 +105,9 @@ impl Call<'_> {
             }
             response.commit_within = None;
         }
-        claim.fills.revisions.lock().extend(self.flight.committed());
+        if let Some(revision) = self.flight.committed() {
+            claim.record_commit(revision);
+        }
         let Some(FlightResult { report, to_log }) = result else {
             return FetchOutcome::NotLeading.into();
         };
@@ -136,7 +138,7 @@ impl Call<'_> {
     /// Moves the call's fence past the fills of this node's earlier calls, as long as nothing else has written
     /// the key. Returns whether there were any.
     fn skip_own_fills(&mut self, exchange: &Exchange) -> bool {
-        let fills = self.claim.fills.revisions.lock().clone();
+        let fills = self.claim.call.older_fills();
         if fills.is_empty() {
             return false;
         }

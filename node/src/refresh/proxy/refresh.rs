@@ -147,7 +147,7 @@ async fn serves_refresh(
         progress.report.is_some() || matches!(progress.outcome, Some(Outcome::Failed(..)));
     match progress.start {
         _ if has_ended || progress.is_silent => false,
-        Some(start) => is_unchanged(replica, key, &[], start.revision, arrival).await,
+        Some(start) => is_unchanged(call, replica, key, &[], start.revision, arrival).await,
         None => true,
     }
 }

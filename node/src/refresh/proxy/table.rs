@@ -51,8 +51,6 @@ pub(super) struct KeyFills {
     newest: Mutex<u64>,
     /// Held during a commit.
     pub(super) committing: Semaphore,
-    /// The revisions of the commits that a call in flight may have missed.
-    pub(super) revisions: Mutex<Vec<Revision>>,
 }
 
 /// One call to the origin.
@@ -67,6 +65,10 @@ pub(super) struct SharedCall {
     pub(super) is_first: bool,
     /// A flight waits for its commit.
     pub(super) is_awaited: AtomicBool,
+    /// Its position among the key's calls, in the order of their starts. It is last until it has started.
+    position: AtomicU64,
+    /// The revisions at which calls with earlier positions were committed. This call's response is newer.
+    older_fills: Mutex<Vec<Revision>>,
     progress: watch::Sender<Progress>,
     /// Cancelled once the origin has responded or been silent for long, so that another call may start.
     pub(super) settled: CancellationToken,
@@ -233,6 +235,8 @@ impl ProxyState {
             is_shared: shared_after.is_some(),
             is_first: predecessor.is_none(),
             is_awaited: AtomicBool::new(false),
+            position: AtomicU64::new(u64::MAX),
+            older_fills: Mutex::default(),
             progress: watch::Sender::default(),
             settled: CancellationToken::new(),
             cancelled: CancellationToken::new(),
@@ -255,7 +259,6 @@ impl KeyCalls {
             started: AtomicU64::new(0),
             newest: Mutex::new(0),
             committing: Semaphore::new(1),
-            revisions: Mutex::default(),
         };
         Self {
             shard,
@@ -282,12 +285,28 @@ impl KeyCalls {
     }
 }
 
-impl KeyFills {
-    /// Returns the position of a call that starts now.
-    pub(super) fn next_position(&self) -> u64 {
-        self.started.fetch_add(1, Ordering::Relaxed) + 1
+impl CallClaim {
+    /// Returns the position of the call, which starts now.
+    pub(super) fn take_position(&self) -> u64 {
+        let position = self.fills.started.fetch_add(1, Ordering::Relaxed) + 1;
+        self.call.position.store(position, Ordering::Relaxed);
+        position
     }
 
+    /// Tells the key's later calls at which revision this one was committed.
+    pub(super) fn record_commit(&self, revision: Revision) {
+        let position = |call: &SharedCall| call.position.load(Ordering::Relaxed);
+        let table = self.state.calls.0.lock();
+        let calls = table.by_key.get(&self.key).map(|known| &known.calls);
+        for call in calls.into_iter().flatten() {
+            if position(call) > position(&self.call) {
+                call.older_fills.lock().push(revision);
+            }
+        }
+    }
+}
+
+impl KeyFills {
     /// Returns whether a later call has a response to commit.
     pub(super) fn is_superseded(&self, position: u64) -> bool {
         *self.newest.lock() > position
@@ -328,6 +347,10 @@ impl SharedCall {
         self.progress.borrow().start
     }
 
+    pub(super) fn older_fills(&self) -> Vec<Revision> {
+        self.older_fills.lock().clone()
+    }
+
     pub(super) fn publish(&self, change: impl FnOnce(&mut Progress)) {
         self.progress.send_modify(change);
     }
@@ -344,10 +367,6 @@ impl Drop for CallClaim {
         table.count -= 1;
         if let Some(known) = table.by_key.get_mut(&self.key) {
             known.calls.retain(|call| call.number != self.call.number);
-            let starts = known.calls.iter().filter_map(|call| call.start());
-            let oldest = starts.map(|start| start.revision).min();
-            let is_missed = |revision: &Revision| oldest.is_some_and(|start| *revision > start);
-            known.fills.revisions.lock().retain(is_missed);
             if known.calls.is_empty() {
                 table.by_key.remove(&self.key);
             }

@@ -6,7 +6,7 @@
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use holdfast_proto::{Key, Revision, v1::FailureClass};
-use holdfast_raft::Replica;
+use holdfast_raft::{Replica, View};
 use http::header::CONTENT_LENGTH;
 use tokio::sync::watch;
 
@@ -235,6 +235,7 @@ impl Waiter<'_> {
         is_usable
             && self.is_recent(seat, terms.tolerance)
             && is_unchanged(
+                &seat.call,
                 self.replica,
                 &self.read.key,
                 &tags,
@@ -370,7 +371,15 @@ impl Waiter<'_> {
             };
             let tags = fields::tags(&received.response.headers);
             let is_usable = self.is_recent(seat, sharing.reusable_for.min(read.tolerance()))
-                && is_unchanged(replica, &read.key, &tags, sharing.revision, self.arrival).await;
+                && is_unchanged(
+                    &seat.call,
+                    replica,
+                    &read.key,
+                    &tags,
+                    sharing.revision,
+                    self.arrival,
+                )
+                .await;
             if !is_usable {
                 return ControlFlow::Continue(Retry::Shared);
             }
@@ -459,15 +468,20 @@ impl Received {
     }
 }
 
-/// Returns whether a key has had no change between `since` and a reader's arrival.
+/// Returns whether a key has had no change between `since` and a reader's arrival, except the fills that
+/// are older than `call`.
 pub(super) async fn is_unchanged(
+    call: &SharedCall,
     replica: &Replica,
     key: &Key,
     tags: &[String],
     since: Revision,
     arrival: Moment,
 ) -> bool {
-    arrival.revision <= since
-        || !replica.changed_since(key, tags, since).await
-        || replica.unchanged_until(key, tags, since) >= arrival.revision
+    if arrival.revision <= since || !replica.changed_since(key, tags, since).await {
+        return true;
+    }
+    let older_fills = call.older_fills();
+    let is_older = |fill: &View| older_fills.contains(&fill.changed());
+    replica.unchanged_except_until(key, tags, since, is_older) >= arrival.revision
 }
