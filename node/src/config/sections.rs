@@ -249,7 +249,7 @@ pub(super) fn read(
 
 fn version(top: &mut Fields<'_>) -> ConfigVersion {
     let Some(tree) = top.take("version") else {
-        return ConfigVersion::V1;
+        return ConfigVersion::V2;
     };
     let reason = match tree.value {
         Value::Integer(1) => return ConfigVersion::V1,

@@ -105,8 +105,8 @@ pub(crate) struct NodeSettings {
 /// The top-level `version`. A later one enables behaviour that could break an earlier configuration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConfigVersion {
-    #[default]
     V1,
+    #[default]
     V2,
 }
 
