@@ -18,7 +18,7 @@ import (
 )
 
 // Version is the version of this module.
-const Version = "0.1.4"
+const Version = "0.2.0"
 
 // Config configures a [Client]. Only Endpoints is required.
 type Config struct {

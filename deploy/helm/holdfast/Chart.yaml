@@ -2,8 +2,8 @@ apiVersion: v2
 name: holdfast
 description: A replicated, durable cache that serves the last good value while the upstream is slow or down
 type: application
-version: 0.1.4
-appVersion: "0.1.4"
+version: 0.2.0
+appVersion: "0.2.0"
 kubeVersion: ">=1.29.0-0"
 keywords: [cache, raft, grpc, stale-while-revalidate, stale-if-error]
 annotations:
@@ -13,4 +13,4 @@ annotations:
     - The first chart
   artifacthub.io/images: |
     - name: holdfast
-      image: ghcr.io/holdfast/holdfast:0.1.4
+      image: ghcr.io/holdfast/holdfast:0.2.0

@@ -51,7 +51,7 @@ from .txn import Incremented, TxnOutcome, TxnResult
 from .txn_items import TxnCompare, TxnOp
 from .watch import Cause, Event, Watched
 
-__version__ = "0.1.4"
+__version__ = "0.2.0"
 
 __all__ = [
     "FOREVER",
