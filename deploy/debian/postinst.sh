@@ -37,18 +37,6 @@ UNIT
     echo "holdfast: node.data_dir in /etc/holdfast/holdfastd.yaml was never in effect, and stays overridden; see $drop_in"
 }
 
-# The first command that systemd runs without DynamicUser moves the data out of /var/lib/private. That must not be
-# ExecReload, under a running node, so the old setting stays until the node has stopped.
-keep_dynamic_user_until_stop() {
-    [ -d /run/systemd/system ] && systemctl --quiet is-active holdfastd || return 0
-    drop_in=/run/systemd/system/holdfastd.service.d/dynamic-user.conf
-    write_drop_in "$drop_in" <<UNIT
-[Service]
-DynamicUser=yes
-ExecStopPost=-+/bin/sh -c 'rm $drop_in && systemctl daemon-reload'
-UNIT
-}
-
 # systemd cannot move the data from another file system. With DynamicUser, it uses the static user and the old place.
 keep_mounted_data_in_place() {
     [ -L /var/lib/holdfast ] && mount=$(findmnt -no TARGET --target /var/lib/private/holdfast) || return 0
@@ -62,26 +50,9 @@ UNIT
     echo "holdfast: the data stays in /var/lib/private/holdfast, which is on another file system; see $drop_in"
 }
 
-# dpkg replaces an unedited file with one that has `version: 2`, which would change the upstreams that variables define.
-keep_configuration_version() {
-    config=/etc/holdfast/holdfastd.yaml
-    [ -f "$config" ] || return 0
-    checksum=$(md5sum <"$config")
-    dpkg-query --status holdfast | grep -Fq "$config ${checksum%% *}" || return 0
-    # Any other file of variables may define them too.
-    grep -ERiqs '^[^#]*(HOLDFAST__UPSTREAMS|EnvironmentFile)' /etc/holdfast/environment \
-        /etc/systemd/system/holdfastd.service /etc/systemd/system/holdfastd.service.d || return 0
-    sed -i 's/^version: 2$/# &/' "$config"
-    echo "holdfast: 'version: 2' is commented out in $config, so that the service's upstreams keep their defaults"
-}
-
 [ "$1" = configure ] || exit 0
 getent passwd holdfast >/dev/null || create_user
-if dpkg --compare-versions "$2" lt-nl 0.1.1; then
-    keep_data_directory
-    keep_dynamic_user_until_stop
-fi
-if dpkg --compare-versions "$2" lt-nl 0.1.3; then keep_configuration_version; fi
+if dpkg --compare-versions "$2" lt-nl 0.1.1; then keep_data_directory; fi
 keep_mounted_data_in_place
 if [ ! -e /var/lib/holdfast ] && [ ! -L /var/lib/holdfast ] && [ ! -e /var/lib/private/holdfast ]; then
     install -d -m 700 -o holdfast -g holdfast /var/lib/holdfast

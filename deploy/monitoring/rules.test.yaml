@@ -124,10 +124,7 @@ tests:
       - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "1x80"}
       - {series: 'holdfast_ready{instance="node4:7402", job="holdfast"}', values: "1x30 stale"}
       - {series: 'holdfast_ready{instance="node5:7402", job="holdfast"}', values: "1x5 stale"}
-      - {series: 'holdfast_clock_offset_seconds{instance="node1:7402", job="holdfast", peer="b"}', values: "0x80"}
-      - {series: 'holdfast_clock_offset_seconds{instance="node1:7402", job="holdfast", peer="c"}', values: "0x80"}
-      - {series: 'holdfast_clock_offset_seconds{instance="node1:7402", job="holdfast", peer="d"}', values: "0x80"}
-      - {series: 'holdfast_clock_offset_seconds{instance="node1:7402", job="holdfast", peer="e"}', values: "0x80"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "5x80"}
     promql_expr_test:
       - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
         eval_time: 29m
@@ -137,7 +134,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing", job="holdfast", severity="critical"}', value: 1}
 
-  - name: QuorumAtRisk counts a node that the leader has never heard from
+  - name: QuorumAtRisk waits again after a voter has returned
     interval: 1m
     input_series:
       - {series: 'up{instance="node1:7402", job="holdfast"}', values: "1x80"}
@@ -146,7 +143,7 @@ tests:
       - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x80"}
       - {series: 'holdfast_ready{instance="node2:7402", job="holdfast"}', values: "1x80"}
       - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "1x5 stale _x9 1x10 stale"}
-      - {series: 'holdfast_clock_offset_seconds{instance="node1:7402", job="holdfast", peer="b"}', values: "0x80"}
+      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x80"}
     promql_expr_test:
       - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
         eval_time: 16m
@@ -222,19 +219,6 @@ tests:
       - {series: 'holdfast_ready{instance="node4:7402", job="holdfast"}', values: "1x60"}
       - {series: 'holdfast_is_voter{instance="node4:7402", job="holdfast"}', values: "0x60"}
       - {series: 'holdfast_voters{instance="node4:7402", job="holdfast"}', values: "3x60"}
-    promql_expr_test:
-      - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
-        eval_time: 45m
-        exp_samples: []
-
-  - name: QuorumAtRisk counts older nodes as voters during an upgrade
-    interval: 1m
-    input_series:
-      - {series: 'holdfast_ready{instance="node1:7402", job="holdfast"}', values: "1x60"}
-      - {series: 'holdfast_ready{instance="node2:7402", job="holdfast"}', values: "1x60"}
-      - {series: 'holdfast_ready{instance="node3:7402", job="holdfast"}', values: "1x60"}
-      - {series: 'holdfast_is_voter{instance="node1:7402", job="holdfast"}', values: "1x60"}
-      - {series: 'holdfast_voters{instance="node1:7402", job="holdfast"}', values: "3x60"}
     promql_expr_test:
       - expr: ALERTS{alertname="HoldfastQuorumAtRisk", alertstate="firing"}
         eval_time: 45m
@@ -432,25 +416,6 @@ tests:
         eval_time: 50m
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastDiskNearlyFull", alertstate="firing", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
-
-  - name: PolicyQuotaFull ignores a policy that evicts or is idle and fires on refused writes
-    interval: 1m
-    input_series:
-      - {series: 'holdfast_policy_limit_bytes{instance="node1:7402", job="holdfast", policy="user/*"}', values: "1000x90"}
-      - {series: 'holdfast_policy_stored_bytes{instance="node1:7402", job="holdfast", policy="user/*"}', values: "990x90"}
-      - {series: 'holdfast_evicted_entries_total{instance="node1:7402", job="holdfast", policy="user/*", reason="policy"}', values: "0+10x30 300x60"}
-      - {series: 'holdfast_requests_total{instance="node1:7402", job="holdfast", method="Set", state="ERROR", code="RESOURCE_EXHAUSTED"}', values: "0+1x30 30x29 30+5x30"}
-    promql_expr_test:
-      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
-        eval_time: 30m
-        exp_samples: []
-      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
-        eval_time: 58m
-        exp_samples: []
-      - expr: ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing"}
-        eval_time: 80m
-        exp_samples:
-          - {labels: 'ALERTS{alertname="HoldfastPolicyQuotaFull", alertstate="firing", job="holdfast", policy="user/*", severity="warning"}', value: 1}
 
   - name: DiskFull fires unless the disk clears in time
     interval: 1m

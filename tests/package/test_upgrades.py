@@ -19,7 +19,6 @@ from installation import (
 KEEP = "--force-confold"
 DROP_IN = "/etc/systemd/system/holdfastd.service.d/override.conf"
 VARIABLE = "HOLDFAST__NODE__DATA_DIR"
-MAIN_PID = "systemctl show --property=MainPID holdfastd"
 MOUNT_DISK = "install -d -m 700 /var/lib/private{,/holdfast} && mount -t tmpfs disk /var/lib/private/holdfast"
 
 
@@ -56,31 +55,17 @@ def assert_upgraded(machine, directory=DATA):
         ),
     ],
 )
-def test_running_service_upgrades_with_its_data(machine, earlier_deb, deb, files, directory):
+def test_stopped_service_upgrades_with_its_data(machine, earlier_deb, deb, files, directory):
     install_deb(machine, earlier_deb)
     for path, text in files.items():
         machine.write(path, text)
     machine.run("systemctl daemon-reload")
     start_with_data(machine)
-    running = machine.run(MAIN_PID)
+    machine.run("systemctl stop holdfastd")
 
     install_deb(machine, deb, KEEP if CONFIG in files else "")
-    # The old process must keep its directory through a reload. A snapshot creates files there.
-    machine.run(f"systemctl reload holdfastd && test -L {DATA} && holdfast snapshot save running.snap")
-    assert machine.run(MAIN_PID) == running
-    machine.run("systemctl restart holdfastd")
+    start(machine)
     assert_upgraded(machine, directory)
-
-
-@pytest.mark.parametrize(
-    ("variables", "line"),
-    [("", "version: 2"), ("HOLDFAST__UPSTREAMS__API__HTTP__URL=http://127.0.0.1:8000\n", "# version: 2")],
-)
-def test_upgrade_adds_the_version_only_without_upstreams(machine, earlier_deb, deb, variables, line):
-    install_deb(machine, earlier_deb)
-    machine.write(ENVIRONMENT, variables)
-    install_deb(machine, deb)
-    assert line in machine.run(f"cat {CONFIG}").splitlines()
 
 
 def test_directory_outside_the_state_directory_upgrades(machine, earlier_deb, deb):

@@ -95,23 +95,12 @@ groups:
             from the cluster or unable to catch up. If its disk is lost, start it with an empty data directory and
             run `holdfast member replace NAME` on another node.
 
-      # Voters and learners. A leader reports a clock offset for each peer it has heard from. Peers lost before its
-      # election are counted from the scrape targets.
-      - record: holdfast:members:known
-        expr: |
-          max by (cluster, namespace, job) (
-            1 + count by (cluster, namespace, job, instance) (holdfast_clock_offset_seconds)
-            or
-            count by (cluster, namespace, job) (up{job=~".*holdfast.*"})
-          )
-
-      # A node that is out of service may remember an old membership. Older nodes do not report their role, so all of
-      # them count as voters.
+      # A node that is out of service may remember an old membership. While no node is ready, the last count stays.
       - record: holdfast:voters:known
         expr: |
           max by (cluster, namespace, job) (holdfast_voters and holdfast_ready == 1)
           or
-          holdfast:members:known
+          (holdfast:voters:known and on (cluster, namespace, job) up)
 
       - record: holdfast:is_voter:last
         expr: holdfast_is_voter or (holdfast:is_voter:last and on (cluster, namespace, job, instance) up == 0)
@@ -389,18 +378,8 @@ groups:
             The cluster still accepts new values, and this node must store them too. Give it as much disk space and as
             large a `storage.max_bytes` as the voters have, or remove other files from its file system.
 
-      # A policy that evicts stays near its quota without refusing anything. The second clause is for older nodes.
       - alert: HoldfastPolicyQuotaFull
-        expr: |
-          max by (cluster, namespace, job, policy) (holdfast_policy_refuses_writes) == 1
-          or
-          (
-            max by (cluster, namespace, job, policy) (holdfast_policy_stored_bytes / holdfast_policy_limit_bytes) > 0.95
-            unless
-            sum by (cluster, namespace, job, policy) (rate(holdfast_evicted_entries_total[5m])) > 0
-          )
-          and on (cluster, namespace, job)
-          sum by (cluster, namespace, job) (rate(holdfast_requests_total{code="RESOURCE_EXHAUSTED"}[5m])) > 0
+        expr: max by (cluster, namespace, job, policy) (holdfast_policy_refuses_writes) == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -563,7 +542,7 @@ groups:
           or
           (holdfast:tls_certificate_lifetime_seconds:last and on (cluster, namespace, job, instance) up == 0)
 
-      # Certificates are usually renewed with a third of their lifetime left. Older nodes report no lifetime.
+      # Certificates are usually renewed with a third of their lifetime left.
       - record: holdfast:tls_certificate_nearly_expired:seconds
         expr: |
           holdfast:tls_certificate_expiry_timestamp_seconds:last - time() < 2 * 86400
