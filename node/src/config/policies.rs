@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     policy::{
-        ConfigVersion, Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders,
-        Policies, Policy, Priority, Read, Refresh, Retention,
+        Eviction, ExplicitSettings, FetchOnMiss, OnNotFound, OriginHeaders, Policies, Policy,
+        Priority, Read, Refresh, Retention,
         accept::{AcceptRules, MediaRange, OnEmpty},
         cover_index::CoverIndex,
         default_retry_base,
@@ -133,51 +133,39 @@ const QUOTA_BYTES_MIN: u64 = 1 << 10;
 
 pub(super) fn policies(
     items: Vec<Tree>,
-    mut defaults: Fields<'_>,
-    version: ConfigVersion,
+    defaults: Fields<'_>,
     redact_keys: bool,
     upstreams: &DeclaredUpstreams,
     proxies: &[ProxySettings],
     problems: &Problems,
 ) -> Policies {
-    let built_in = ExplicitSettings {
-        refreshes_by_rate: version >= ConfigVersion::V2,
-        ..ExplicitSettings::default()
-    };
-    let mut inherited = explicit_settings(&defaults, built_in);
-    read_recheck_interval(&mut defaults, &mut inherited);
-    let default_retention = retention(&mut defaults, Retention::default());
-    let defaults = parameters(defaults, &Policy::new(Glob::default(), ""), &mut inherited);
+    let mut built_in = Policy::new(Glob::default(), "");
+    built_in.explicit.refreshes_by_rate = true;
+    let default_lifetimes = OwnLifetimes::of(&defaults);
+    let mut defaults = parameters(defaults, &built_in);
+    defaults.redact_keys |= redact_keys;
     if let Some(item) = items.get(POLICIES_MAX) {
         problems.add(
             &item.place,
             format!("there are more than {POLICIES_MAX} policies"),
         );
     }
-    let mut read: Vec<(Policy, Place, (ExplicitSettings, Retention, OwnLifetimes))> = items
+    let mut read: Vec<(Policy, Place, OwnLifetimes)> = items
         .into_iter()
         .filter_map(|item| {
             let fields = Fields::open("policies[]", item, &POLICY, problems);
-            let mut explicit = explicit_settings(&fields, inherited);
             let lifetimes = OwnLifetimes::of(&fields);
-            let (policy, place, retention) = policy(
-                fields,
-                &defaults,
-                default_retention,
-                &mut explicit,
-                upstreams,
-                proxies,
-            )?;
-            Some((policy, place, (explicit, retention, lifetimes)))
+            let (policy, place) = policy(fields, &defaults, upstreams, proxies)?;
+            Some((policy, place, lifetimes))
         })
         .collect();
     let index = CoverIndex::of(read.iter().map(|(policy, ..)| &policy.pattern));
-    for (at, (policy, place, (_, own, _))) in read.iter().enumerate() {
+    for (at, (policy, place, _)) in read.iter().enumerate() {
         let counts = |earlier: usize| {
-            let (_, place, (_, retention, _)) = &read[earlier];
+            let (earlier, place, _) = &read[earlier];
             // Policies from the command line are meant to shadow the file's.
             !matches!(place, Place::Flag(_))
-                && (retention.in_all_databases || !own.in_all_databases)
+                && (earlier.retention.in_all_databases || !policy.retention.in_all_databases)
         };
         if let Some(covering) = index.first_covering(at, counts) {
             let (earlier, earlier_place, _) = &read[covering];
@@ -189,31 +177,16 @@ pub(super) fn policies(
         }
     }
     for proxy in proxies {
-        add_default_policy(
-            proxy,
-            (
-                &defaults,
-                (inherited, default_retention, OwnLifetimes::default()),
-            ),
-            &mut read,
-            problems,
-        );
+        add_default_policy(proxy, &defaults, &mut read, problems);
     }
-    let policies = read.into_iter().map(
-        |(mut policy, place, (mut explicit, retention, lifetimes))| {
-            if let Err(reason) = apply_default_ttl(&mut policy, &mut explicit, lifetimes, proxies) {
-                problems.add(&place, reason);
-            }
-            policy.redact_keys |= redact_keys;
-            (policy, explicit, retention)
-        },
-    );
-    let others = Policy {
-        redact_keys: defaults.redact_keys || redact_keys,
-        ..defaults
-    };
-    Policies::new(policies, (others, default_retention))
-        .with_sources(|policy| upstreams.source_of(policy))
+    let policies = read.into_iter().map(|(mut policy, place, lifetimes)| {
+        if let Err(reason) = apply_default_ttl(&mut policy, lifetimes, default_lifetimes, proxies) {
+            problems.add(&place, reason);
+        }
+        policy.redact_keys |= redact_keys;
+        policy
+    });
+    Policies::new(policies.collect(), defaults).with_sources(|policy| upstreams.source_of(policy))
 }
 
 fn retention(fields: &mut Fields<'_>, default: Retention) -> Retention {
@@ -226,7 +199,8 @@ fn retention(fields: &mut Fields<'_>, default: Retention) -> Retention {
     }
 }
 
-fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> ExplicitSettings {
+fn explicit_settings(fields: &mut Fields<'_>, inherited: ExplicitSettings) -> ExplicitSettings {
+    let recheck_interval = fields.duration("min_recheck_interval", Duration::ZERO..=DAY);
     ExplicitSettings {
         stale_while_revalidate: inherited.stale_while_revalidate
             || fields.has("stale_while_revalidate"),
@@ -239,25 +213,20 @@ fn explicit_settings(fields: &Fields<'_>, inherited: ExplicitSettings) -> Explic
         retry_cap: inherited.retry_cap || fields.has("retry_cap"),
         refresh: inherited.refresh || fields.has("refresh"),
         min_refresh_interval: inherited.min_refresh_interval || fields.has("min_refresh_interval"),
+        min_recheck_interval: recheck_interval.unwrap_or(inherited.min_recheck_interval),
         ..inherited
     }
 }
 
-fn read_recheck_interval(fields: &mut Fields<'_>, explicit: &mut ExplicitSettings) {
-    if let Some(interval) = fields.duration("min_recheck_interval", Duration::ZERO..=DAY) {
-        explicit.min_recheck_interval = interval;
-    }
-}
-
 /// Adjusts the defaults to the kind of upstream that a policy uses.
-fn defaults_for(spec: Option<&Spec>, defaults: &Policy, explicit: ExplicitSettings) -> Policy {
+fn defaults_for(spec: Option<&Spec>, defaults: &Policy) -> Policy {
     let mut defaults = defaults.clone();
     match spec {
         // Heroku's API sends `no-cache`, and the preset exists to cache it through outages.
         Some(spec) if spec.kind().name() == "heroku" => defaults.origin = OriginHeaders::Ignore,
         // An expiry that was set or shortened after the fetch shows only as a missing key.
         Some(Spec::Redis(redis))
-            if redis.time_to_live == TimeToLive::Keep && !explicit.on_not_found =>
+            if redis.time_to_live == TimeToLive::Keep && !defaults.explicit.on_not_found =>
         {
             defaults.on_not_found = OnNotFound::Negative;
         }
@@ -361,11 +330,9 @@ impl PolicyDurations {
 fn policy(
     mut fields: Fields<'_>,
     defaults: &Policy,
-    default_retention: Retention,
-    explicit: &mut ExplicitSettings,
     upstreams: &DeclaredUpstreams,
     proxies: &[ProxySettings],
-) -> Option<(Policy, Place, Retention)> {
+) -> Option<(Policy, Place)> {
     if !fields.is_section {
         return None;
     }
@@ -385,8 +352,6 @@ fn policy(
         check_captures(pattern, &upstream.value, upstreams, fields.problems);
     }
     let warm = warm(&mut fields, pattern.as_ref());
-    read_recheck_interval(&mut fields, explicit);
-    let retention = retention(&mut fields, default_retention);
     let (value_place, problems) = (fields.value_place("max_value_bytes"), fields.problems);
     let is_own_maximum = fields.has("max_value_bytes");
     let spec = upstream
@@ -394,9 +359,9 @@ fn policy(
         .and_then(|name| upstreams.get(&name.value)?.1);
     let threshold_place = fields.place_of("eager_refresh_threshold");
     let has_threshold = fields.has("eager_refresh_threshold");
-    let parameters = parameters(fields, &defaults_for(spec, defaults, *explicit), explicit);
+    let parameters = parameters(fields, &defaults_for(spec, defaults));
     let is_fetched = upstream.as_ref().is_some_and(|it| !it.value.is_empty());
-    if is_fetched && has_threshold && explicit.refreshes_by_rate {
+    if is_fetched && has_threshold && parameters.explicit.refreshes_by_rate {
         let reason = "`eager_refresh_threshold` cannot be combined with `refresh: by_rate`, which refreshes as late as is safe; remove it, or set `refresh: on_access`";
         problems.add(&threshold_place, reason);
     }
@@ -414,18 +379,19 @@ fn policy(
         retry_base: Some(parameters.retry_base()),
         ..parameters
     };
-    Some((policy, pattern.place, retention))
+    Some((policy, pattern.place))
 }
 
 /// Parses the settings that `policy_defaults` also accepts, falling back to `default`.
-fn parameters(mut fields: Fields<'_>, default: &Policy, explicit: &mut ExplicitSettings) -> Policy {
+fn parameters(mut fields: Fields<'_>, default: &Policy) -> Policy {
+    let mut explicit = explicit_settings(&mut fields, default.explicit);
     let wanted = wanted(&mut fields, default);
     let times = PolicyDurations::read(&mut fields, default);
     times.check(fields.problems);
     let error_ttl = fields.duration("error_ttl", Duration::ZERO..=DAY);
     let negative_ttl = fields.duration("negative_ttl", Duration::ZERO..=YEAR);
     let max_value_bytes = fields.size("max_value_bytes", 1..=VALUE_BYTES_MAX as u64);
-    let (refresh, eager_refresh_threshold) = refresh_ahead(&mut fields, default, explicit);
+    let (refresh, eager_refresh_threshold) = refresh_ahead(&mut fields, default, &mut explicit);
     let placeholder = fields.text("placeholder").map(|text| text.value.into());
     let retry_base = if times.retry_base.is_default() {
         default.retry_base
@@ -473,6 +439,8 @@ fn parameters(mut fields: Fields<'_>, default: &Policy, explicit: &mut ExplicitS
         wanted,
         redact_keys: fields.boolean("redact_keys").unwrap_or(default.redact_keys),
         max_value_bytes: max_value_bytes.unwrap_or(default.max_value_bytes),
+        retention: retention(&mut fields, default.retention),
+        explicit,
         ..default.clone()
     }
 }

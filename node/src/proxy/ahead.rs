@@ -15,7 +15,6 @@ use super::{
 };
 use crate::{
     cache::read::provenance::Provenance,
-    policy::ConfigVersion,
     refresh::{ProxyRead, StoredUse},
 };
 
@@ -58,8 +57,7 @@ impl Proxy {
                 .route(key)
                 .and_then(|route| route.local());
             replica.is_some_and(|replica| {
-                (replica.cut_off_for().is_some() && lookup.settings().version >= ConfigVersion::V2)
-                    || refresher.context().is_failing_over(&replica)
+                replica.cut_off_for().is_some() || refresher.context().is_failing_over(&replica)
             })
         };
         // A read of an expired entry has already asked for a call.
@@ -94,7 +92,6 @@ impl Proxy {
             fallback: StoredUse::AtOnce,
             id: 0,
             wait_max: None,
-            is_from_older: false,
         };
         let calls = self.node.refresher.origin_calls();
         calls.clone().run_detached(|stop| async move {

@@ -20,7 +20,7 @@ use crate::{
         read::provenance::{FetchStatus, ForwardReason, Provenance},
     },
     error::{Code, Error},
-    policy::{ConfigVersion, Read},
+    policy::Read,
     refresh::{Disposition, EntryRef, Fault, ProxyRead, Relayed, Reply, StoredUse},
     request::{Answered, Operation},
     telemetry::{metrics::proxy::Unprotected, trace::Trace},
@@ -81,7 +81,7 @@ impl<'a> CachedRead<'a> {
         if control.no_cache || control.only_if_cached || control.max_age.is_some() {
             return None;
         }
-        if self.is_sent_as_head() && self.lookup.of_head().has_own_response() {
+        if self.is_head() && self.lookup.of_head().has_own_response() {
             return None;
         }
         let (entry, operation) = self.lookup.fresh_hit()?;
@@ -106,8 +106,8 @@ impl<'a> CachedRead<'a> {
 
     async fn answer(&mut self, operation: &Arc<Operation>) -> Result<ProxiedResponse, ProxyError> {
         self.id = rand::random();
-        self.lookup.choose_key();
-        if self.is_sent_as_head() {
+        self.lookup.follow_first_response();
+        if self.is_head() {
             if let Some(served) = Box::pin(self.serve_head_from_get(operation)).await? {
                 return Ok(served);
             }
@@ -121,9 +121,8 @@ impl<'a> CachedRead<'a> {
         self.pass(operation).await
     }
 
-    fn is_sent_as_head(&self) -> bool {
+    fn is_head(&self) -> bool {
         self.request.head.method == Method::HEAD
-            && self.request.settings().version >= ConfigVersion::V2
     }
 
     /// Answers a HEAD from the response to GET, if it can. An earlier HEAD may have got that response or its
@@ -364,7 +363,6 @@ impl<'a> CachedRead<'a> {
             fallback,
             id: self.id,
             wait_max: None,
-            is_from_older: false,
         }
     }
 
@@ -428,13 +426,9 @@ impl<'a> CachedRead<'a> {
 
     fn mark_as_fetched(&self, answer: &mut v1::Answer) {
         if answer.state() == v1::State::StaleOnError {
-            // A response can be stale on arrival. That is no error.
-            answer.set_state(v1::State::Stale);
-            if self.request.settings().default_ttl.is_some() {
-                // Under `0s` every response is, and the caller still has the origin's latest.
-                answer.set_state(v1::State::Fresh);
-                answer.ttl_ms = Some(0);
-            }
+            // A response without a lifetime is expired on arrival, and the caller still has the origin's latest.
+            answer.set_state(v1::State::Fresh);
+            answer.ttl_ms = Some(0);
         }
     }
 
@@ -446,7 +440,10 @@ impl<'a> CachedRead<'a> {
         reason: ForwardReason,
         operation: &Arc<Operation>,
     ) -> Option<ProxiedResponse> {
-        if !self.may_fall_back() {
+        let explicit = self.request.rules.policy_set().explicit(self.lookup.key());
+        // Only `on_not_found: keep_old` hides a 404.
+        let is_gone = matches!(fault.status, 404 | 410) && !explicit.on_not_found;
+        if is_gone || !self.may_fall_back() {
             return None;
         }
         let may_be_behind = found.is_some();
@@ -460,7 +457,7 @@ impl<'a> CachedRead<'a> {
             _ => self.lookup.find_alternative(operation).await?,
         };
         let settings = self.request.settings();
-        if self.is_too_stale(&entry) || !entry.state(settings).outlasts(settings, fault) {
+        if self.is_too_stale(&entry) || !fault.allows_stored(settings, entry.is_copy()) {
             return None;
         }
         let status = FetchStatus::Failed {

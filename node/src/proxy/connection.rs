@@ -31,7 +31,6 @@ use crate::{
         layer::ResponseBody,
     },
     net::Caller,
-    policy::ConfigVersion,
     request::HttpSession,
     telemetry::{self, metrics::proxy::ProxyOutcome, trace::Trace},
     upstream::http::reverse::links,
@@ -158,9 +157,7 @@ impl ProxyConnection {
         let headers = proxied.response.headers_mut();
         let origin = || own_origin(&request.head, self.session.caller());
         links::localize(headers, origin);
-        if request.settings().version >= ConfigVersion::V2 {
-            request.http().localize_paging(headers, origin);
-        }
+        request.http().localize_paging(headers, origin);
         // A script in the origin's page would have this origin, and with it the upstream's credential.
         if headers.get(CONTENT_TYPE).is_none_or(may_run_scripts) {
             headers.append(CONTENT_SECURITY_POLICY, SANDBOX_POLICY);

@@ -12,7 +12,6 @@ use super::{ProxiedRequest, Proxy, ProxyError};
 use crate::{
     cache::{Cache, Purge, PurgeEffect, PurgeTarget},
     error::Error,
-    policy::ConfigVersion,
     refresh::{PassedCall, Refresher},
     request::Operation,
     upstream::http::reverse::{OriginResponse, key, links},
@@ -46,7 +45,7 @@ impl Proxy {
         let method = passed.call.method.clone();
         let target = passed.call.target.clone();
         // A POST usually adds to its URL, and does not replace it.
-        let is_post = settings.version >= ConfigVersion::V2 && method == Method::POST;
+        let is_post = method == Method::POST;
         let keeps_stale = settings.is_graphql(&url) || (is_post && !http.is_s3());
         let features = request.features().of_write();
         let (respond, response) = oneshot::channel();

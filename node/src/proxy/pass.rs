@@ -10,7 +10,6 @@ use super::{ProxiedRequest, ProxiedResponse, Proxy, ProxyError, upload::Streamed
 use crate::{
     api::http::rest::CACHE_STATUS,
     error::Error,
-    policy::ConfigVersion,
     refresh::{BRIEF_WAIT, PassedCall},
     request::Operation,
     telemetry::{
@@ -121,10 +120,7 @@ impl ProxiedRequest {
             body: self.body.to_bytes(),
             identity: settings.identity(self.http(), self.caller.as_ref()),
             kind: if self.changes_origin() {
-                CallKind::Write {
-                    upload,
-                    reuses_connection: settings.version >= ConfigVersion::V2,
-                }
+                CallKind::Write { upload }
             } else {
                 CallKind::Pass
             },

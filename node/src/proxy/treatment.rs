@@ -1,15 +1,12 @@
 //! Chooses how a request is handled: through the cache, as an uncached read, or as a write.
 
 use http::{
-    HeaderMap, HeaderValue, Method,
-    header::{CACHE_CONTROL, IF_MATCH, IF_UNMODIFIED_SINCE, RANGE},
+    HeaderMap, Method,
+    header::{CACHE_CONTROL, IF_MATCH, IF_UNMODIFIED_SINCE},
 };
 
 use crate::{
-    policy::{
-        ConfigVersion,
-        proxy::{ProxySettings, READ_BODY_BYTES_MAX},
-    },
+    policy::proxy::{ProxySettings, READ_BODY_BYTES_MAX},
     telemetry::metrics::proxy::Unprotected,
     upstream::http::reverse::{CallerCredentials, PostBody, fields, graphql::WriteReason},
 };
@@ -70,10 +67,7 @@ pub(super) fn treatment(settings: &ProxySettings, request: &RequestParts<'_>) ->
         return Treatment::Pass(None);
     }
     // Only an origin can evaluate these preconditions (RFC 9111 §4.3.2).
-    let is_of_items = |range: &HeaderValue| fields::is_item_range(RANGE.as_ref(), range.as_bytes());
-    let needs_origin = (settings.version < ConfigVersion::V2
-        && headers.get(RANGE).is_some_and(is_of_items))
-        || headers.contains_key(IF_MATCH)
+    let needs_origin = headers.contains_key(IF_MATCH)
         || headers.contains_key(IF_UNMODIFIED_SINCE)
         || fields::members(headers, CACHE_CONTROL).any(|it| it.eq_ignore_ascii_case(b"no-store"));
     let cause = match caller {
@@ -133,8 +127,8 @@ mod tests {
             ("GET /a", "", "body", other),
             ("GET /a", "if-match: *", "", other),
             ("GET /a", "range: Bytes=0-9", "", Cache),
-            ("GET /a", "range: items=0-9", "", other),
-            ("GET /a", "range: 0-9", "", other),
+            ("GET /a", "range: items=0-9", "", Cache),
+            ("GET /a", "range: 0-9", "", Cache),
             ("GET /a", "cache-control: max-age=0, No-Store", "", other),
             ("GET /live/a", "", "", Pass(None)),
             ("POST /a", "", "", Write),

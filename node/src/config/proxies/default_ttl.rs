@@ -1,12 +1,15 @@
 //! Applies a proxy's `default_ttl` to its policies. It overrides `policy_defaults`, but not a policy's own settings.
+//! Where it is not set, a response gets only a lifetime that the configuration states elsewhere.
+
+use std::time::Duration;
 
 use super::may_match;
 use crate::{
     config::fields::Fields,
-    policy::{ExplicitSettings, Policy, proxy::ProxySettings},
+    policy::{Policy, proxy::ProxySettings},
 };
 
-/// The lifetimes that a policy sets itself.
+/// The lifetimes that a policy sets itself, or that `policy_defaults` sets.
 #[derive(Clone, Copy, Default)]
 pub(in crate::config) struct OwnLifetimes {
     ttl: bool,
@@ -27,8 +30,8 @@ impl OwnLifetimes {
 /// Fails if the policy is for several proxies whose settings differ.
 pub(in crate::config) fn apply_default_ttl(
     policy: &mut Policy,
-    explicit: &mut ExplicitSettings,
     own: OwnLifetimes,
+    defaults: OwnLifetimes,
     proxies: &[ProxySettings],
 ) -> Result<(), String> {
     let mut served = proxies
@@ -43,15 +46,25 @@ pub(in crate::config) fn apply_default_ttl(
             policy.pattern, first.name, other.name
         ));
     }
-    let Some(ttl) = first.default_ttl else {
-        return Ok(());
+    let inherited = if first.default_ttl.is_some() {
+        OwnLifetimes::default()
+    } else {
+        defaults
     };
-    if !own.ttl {
+    let ttl = first.default_ttl.unwrap_or(Duration::ZERO);
+    let has_ttl = own.ttl || inherited.ttl;
+    if !has_ttl {
         policy.ttl = ttl;
     }
-    if !own.negative_ttl {
-        policy.negative_ttl = ttl;
+    if !own.negative_ttl && !inherited.negative_ttl {
+        policy.negative_ttl = if inherited.ttl {
+            policy.negative_ttl.min(policy.ttl)
+        } else {
+            ttl
+        };
     }
-    explicit.has_strict_ttl = !own.stale_while_revalidate;
+    // By itself, a window that is meant for other keys would have every response reused.
+    let has_window = own.stale_while_revalidate || (inherited.stale_while_revalidate && has_ttl);
+    policy.explicit.has_strict_ttl = !has_window;
     Ok(())
 }

@@ -1,5 +1,4 @@
-//! Parses a proxy's lists of paths and names. An item that would match nothing is refused under
-//! version 2. Without that, it keeps its literal meaning and causes a warning.
+//! Parses a proxy's lists of paths and names. An item that would match nothing is refused.
 
 use http::{HeaderName, header};
 
@@ -7,40 +6,37 @@ use super::notation::{name_mistake, path_mistake, prefix_mistake};
 use crate::{
     config::fields::{Fields, Located},
     policy::{
-        ConfigVersion,
         glob::Glob,
         proxy::{NameSet, Patterns},
     },
     upstream::http::reverse::{fields::is_shared, identifies_caller},
 };
 
-/// The section of one proxy, and the warnings about it so far.
+/// The section of one proxy.
 pub(super) struct ListParser<'p> {
     pub(super) fields: Fields<'p>,
-    pub(super) version: ConfigVersion,
     /// The path of the upstream's `url`.
     pub(super) base_path: String,
-    pub(super) warnings: Vec<String>,
 }
 
 impl ListParser<'_> {
     pub(super) fn credential_headers(&mut self) -> NameSet {
         const KEY: &str = "credential_headers";
         let items = self.headers(KEY, |_| None);
-        self.names(KEY, items, self.version >= ConfigVersion::V2)
+        self.names(KEY, items)
     }
 
     pub(super) fn credential_parameters(&mut self) -> NameSet {
         const KEY: &str = "credential_parameters";
         let items = self.fields.texts(KEY);
-        self.names(KEY, items, self.version >= ConfigVersion::V2)
+        self.names(KEY, items)
     }
 
     /// Returns the listed headers, and whether the setting includes `all`.
     pub(super) fn vary_headers(&mut self, credentials: &NameSet) -> (NameSet, bool) {
         const KEY: &str = "vary_headers";
         if !self.fields.has(KEY) {
-            return (NameSet::default(), self.version >= ConfigVersion::V2);
+            return (NameSet::default(), true);
         }
         if self.fields.peek_text(KEY) == Some("all") {
             return (NameSet::default(), true);
@@ -52,7 +48,7 @@ impl ListParser<'_> {
             return (NameSet::default(), false);
         }
         let items = self.headers(KEY, |name| why_not_varied(name, credentials));
-        let names = self.names(KEY, items, false);
+        let names = self.names(KEY, items);
         let has_all = names.lists("all");
         (names, has_all)
     }
@@ -66,7 +62,7 @@ impl ListParser<'_> {
                 varied.lists(name.as_str()).then_some("is also in `vary_headers`; remove it from one")
             }
         });
-        self.names(KEY, items, true)
+        self.names(KEY, items)
     }
 
     pub(super) fn drop_headers(&mut self) -> Vec<HeaderName> {
@@ -74,7 +70,7 @@ impl ListParser<'_> {
         let items = self.headers(KEY, |_| None);
         for item in &items {
             if item.value.contains('*') || name_mistake(&item.value).is_some() {
-                self.doubt(
+                self.refuse(
                     KEY,
                     item,
                     "names no single header; list each header by its name",
@@ -106,7 +102,7 @@ impl ListParser<'_> {
             // The other lists name endpoints, and many of those end in a slash.
             let as_prefix = || prefix_mistake(text).filter(|_| key == "bypass");
             if let Some(mistake) = path_mistake(text, &self.base_path).or_else(as_prefix) {
-                self.doubt(key, &item, &mistake);
+                self.refuse(key, &item, &mistake);
             }
             patterns.0.extend(self.glob(key, &item, text));
         }
@@ -128,25 +124,19 @@ impl ListParser<'_> {
         items
     }
 
-    fn names(&mut self, key: &str, items: Vec<Located<String>>, has_wildcards: bool) -> NameSet {
+    fn names(&mut self, key: &str, items: Vec<Located<String>>) -> NameSet {
         let mut names = NameSet::default();
         for item in items {
             let name = item.value.to_ascii_lowercase();
             if let Some(mistake) = name_mistake(&item.value) {
-                self.doubt(key, &item, mistake);
-            } else if name.contains('*') && has_wildcards {
+                self.refuse(key, &item, mistake);
+            } else if name.contains('*') {
                 // Brackets are literal, as in `auth[token]`.
                 let pattern = self.glob(key, &item, &name.replace('[', "\\["));
                 names.patterns.0.extend(pattern);
-                continue;
-            } else if name.contains('*') {
-                self.warn(
-                    key,
-                    &item,
-                    "is a pattern only under `version: 2`; add that, or list each name",
-                );
+            } else {
+                names.exact.push(name);
             }
-            names.exact.push(name);
         }
         names
     }
@@ -154,21 +144,6 @@ impl ListParser<'_> {
     fn glob(&self, key: &str, item: &Located<String>, text: &str) -> Option<Glob> {
         let refuse = |error| self.refuse(key, item, &format!("is not a valid pattern: {error}"));
         Glob::parse(text).map_err(refuse).ok()
-    }
-
-    fn doubt(&mut self, key: &str, item: &Located<String>, why: &str) {
-        if self.version >= ConfigVersion::V2 {
-            self.refuse(key, item, why);
-        } else {
-            self.warn(key, item, &format!("{why} (`version: 2` refuses it)"));
-        }
-    }
-
-    fn warn(&mut self, key: &str, item: &Located<String>, why: &str) {
-        let Located { value, place } = item;
-        let name = self.fields.full(key);
-        self.warnings
-            .push(format!("{place}: `{name}` contains `{value}`, which {why}"));
     }
 
     fn refuse(&self, key: &str, item: &Located<String>, why: &str) {

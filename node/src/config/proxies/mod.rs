@@ -21,7 +21,7 @@ use super::{
     upstreams::{DeclaredUpstreams, needed},
 };
 use crate::{
-    policy::{ConfigVersion, Policy, glob::Glob, proxy::ProxySettings},
+    policy::{Policy, glob::Glob, proxy::ProxySettings},
     request::auth::Access,
     upstream::{
         Spec,
@@ -69,7 +69,6 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Parses the section. `may_be_public` says whether the client port could listen beyond loopback.
 pub(super) fn proxies(
     tree: Option<Tree>,
-    version: ConfigVersion,
     listen: &Listen,
     may_be_public: bool,
     access: &Access,
@@ -115,19 +114,15 @@ pub(super) fn proxies(
         let response_timeout = timeout("response_timeout");
         let idle_timeout = timeout("idle_timeout");
         let default_ttl = fields.duration("default_ttl", Duration::ZERO..=YEAR);
-        let is_version_2 = version >= ConfigVersion::V2;
         let fallback = fields.choice("fallback", FALLBACKS);
         let mut parser = ListParser {
             fields,
-            version,
             base_path: base_path(&upstream, upstreams).unwrap_or_default(),
-            warnings: Vec::new(),
         };
         let credential_headers = parser.credential_headers();
         let (vary_headers, varies_by_all) = parser.vary_headers(&credential_headers);
         let proxy = ProxySettings {
             name: name.into(),
-            version,
             listen: listen.unwrap_or(([127, 0, 0, 1], 0).into()),
             limits: upstreams.explicit_limits(&upstream),
             upstream,
@@ -145,10 +140,8 @@ pub(super) fn proxies(
                 .boolean("replace_credentials")
                 .unwrap_or(false),
             drop_headers: parser.drop_headers(),
-            fallback: fallback
-                .or(is_version_2.then_some(Fallback::Public))
-                .unwrap_or_default(),
-            is_per_caller: parser.fields.boolean("per_caller").unwrap_or(is_version_2),
+            fallback: fallback.unwrap_or(Fallback::Public),
+            is_per_caller: parser.fields.boolean("per_caller").unwrap_or(true),
             graphql: parser.paths("graphql"),
             post_reads: parser.paths("post_reads"),
             ignore_parameters: parser.ignore_parameters(),
@@ -156,7 +149,6 @@ pub(super) fn proxies(
             withdraw_on: statuses
                 .filter_map(|it| StatusCode::from_u16(it.value.try_into().ok()?).ok())
                 .collect(),
-            warnings: parser.warnings,
             queries: Default::default(),
             unshared: Default::default(),
         };
@@ -169,10 +161,10 @@ pub(super) fn proxies(
 
 /// Gives the keys of a proxy that none of its policies match a policy of the defaults. Reports any other
 /// policy that would take such keys first.
-pub(super) fn add_default_policy<T>(
+pub(super) fn add_default_policy(
     proxy: &ProxySettings,
-    (defaults, settings): (&Policy, T),
-    policies: &mut Vec<(Policy, Place, T)>,
+    defaults: &Policy,
+    policies: &mut Vec<(Policy, Place, OwnLifetimes)>,
     problems: &Problems,
 ) {
     let (name, upstream) = (&proxy.name, &proxy.upstream);
@@ -209,7 +201,7 @@ pub(super) fn add_default_policy<T>(
         retry_base: Some(defaults.retry_base()),
         ..defaults.clone()
     };
-    policies.insert(position, (policy, Place::Default("proxies"), settings));
+    policies.insert(position, (policy, Place::Default("proxies"), OwnLifetimes::default()));
 }
 
 /// Returns whether a policy's pattern may match keys of a proxy.
@@ -260,7 +252,7 @@ fn upstream(name: &str, upstreams: &DeclaredUpstreams) -> Result<Arc<str>, Strin
 
 /// Returns a setting that a proxy would have to ignore.
 fn unfit_setting(http: &HttpSpec) -> Option<&'static str> {
-    let has_placeholder = http.urls.iter().any(UrlTemplate::depends_on_key)
+    let has_placeholder = http.urls().any(UrlTemplate::depends_on_key)
         || http.headers.iter().any(|(_, value)| value.depends_on_key());
     let sets_coding = http
         .headers
@@ -289,5 +281,5 @@ fn base_path(upstream: &str, upstreams: &DeclaredUpstreams) -> Option<String> {
     let Spec::Http(http) = upstreams.get(upstream)?.1? else {
         return None;
     };
-    Some(http.urls.first()?.fixed()?.path().to_owned())
+    Some(http.urls().next()?.fixed()?.path().to_owned())
 }

@@ -1,9 +1,8 @@
-//! Conventions of widely used APIs that HTTP does not express. They apply under version 2.
+//! Conventions of widely used APIs that HTTP does not express.
 
 use http::{Method, request::Parts};
 
 use super::ProxySettings;
-use crate::policy::ConfigVersion;
 
 impl ProxySettings {
     /// Returns whether a target waits for a change or rules out an old answer, as in Consul, Nomad,
@@ -19,13 +18,12 @@ impl ProxySettings {
             ("consistent" | "watch", "" | "1" | "true" | "True") | ("feed", "longpoll") => true,
             _ => false,
         };
-        self.version >= ConfigVersion::V2 && query.split('&').any(is_live)
+        query.split('&').any(is_live)
     }
 
     /// Turns Vault's method `LIST`, which would count as a write, into the GET that Vault takes for the same.
     pub(crate) fn translate_list(&self, head: &mut Parts) {
         let is_vaults = head.method == "LIST"
-            && self.version >= ConfigVersion::V2
             && head
                 .headers
                 .keys()

@@ -25,8 +25,7 @@ pub(crate) use self::{
     reads::*,
 };
 use super::{
-    ConfigVersion, ExplicitSettings, OriginHeaders, Policies, Policy, RetryAfterScope,
-    directives::has_strict_ttl,
+    ExplicitSettings, OriginHeaders, Policies, Policy, RetryAfterScope, directives::has_strict_ttl,
 };
 use crate::upstream::http::{
     Http,
@@ -40,11 +39,10 @@ use crate::upstream::http::{
 #[derive(Debug, Clone)]
 pub(crate) struct ProxySettings {
     pub(crate) name: Arc<str>,
-    pub(crate) version: ConfigVersion,
     pub(crate) listen: SocketAddr,
     pub(crate) upstream: Arc<str>,
     pub(crate) limits: ExplicitLimits,
-    /// The lifetime of a response that states none. The proxy's policies already include it.
+    /// The lifetime of a response that states none, if it is set. The proxy's policies already include it.
     pub(crate) default_ttl: Option<Duration>,
     pub(crate) allows_writes: bool,
     /// How long the origin may take to begin its response.
@@ -71,8 +69,6 @@ pub(crate) struct ProxySettings {
     pub(crate) ignore_parameters: Patterns,
     pub(crate) bypass: Patterns,
     pub(crate) withdraw_on: Vec<StatusCode>,
-    /// Describes the items of these lists that probably match nothing.
-    pub(crate) warnings: Vec<String>,
     /// The GraphQL requests that this node has parsed, and found to be queries.
     pub(crate) queries: Arc<FingerprintSet>,
     /// The keys whose recent responses could not be shared under these settings.
@@ -103,12 +99,12 @@ impl ProxySettings {
 
     /// Returns whether an open breaker also refuses a request that has no stored response.
     pub(crate) fn breaker_refuses_misses(&self) -> bool {
-        self.version < ConfigVersion::V2 || self.limits.has_breaker
+        self.limits.has_breaker
     }
 
     /// Returns whether `Retry-After` at first holds only the endpoint that has sent it.
     pub(crate) fn throttles_by_endpoint(&self) -> bool {
-        self.version >= ConfigVersion::V2 && self.limits.retry_after.is_none()
+        self.limits.retry_after.is_none()
     }
 
     /// Returns whether a request may fill `key`, and would store no credential there.
@@ -152,7 +148,7 @@ impl ProxySettings {
                 || self.ignore_headers.lists(name)
                 || (self.ignore_headers.matches(name) && !sessions::is_well_known(name))
         };
-        self.version >= ConfigVersion::V2 && sessions::is_session(name) && !is_exempt()
+        sessions::is_session(name) && !is_exempt()
     }
 
     /// Returns whether `replace_credentials` discards a credential header. One that may select a
@@ -168,22 +164,14 @@ impl ProxySettings {
     /// place, which a cookie or a paging token does not.
     pub(crate) fn identity(&self, http: &Http, caller: Option<&CallerCredentials>) -> Identity {
         let is_replaced = |caller: &CallerCredentials| {
-            (self.version < ConfigVersion::V2 && !self.replaces_credentials)
-                || http
-                    .credentials
-                    .are_replaced_by(caller, |name| self.credential_headers.matches(name))
+            http.credentials
+                .are_replaced_by(caller, |name| self.credential_headers.matches(name))
         };
         if caller.is_some_and(is_replaced) {
             Identity::Caller
         } else {
             Identity::Upstream
         }
-    }
-
-    /// Returns whether a read waits for its call to leave the queue, although it has a stale
-    /// response. Under a configured limit, that response is the better way to keep the limit.
-    pub(crate) fn bypasses_queue(&self) -> bool {
-        self.version >= ConfigVersion::V2 && !self.limits.restrict_calls()
     }
 
     /// Returns the shortest timeout that the configuration sets for the reads of a policy.
@@ -199,18 +187,11 @@ impl ProxySettings {
     /// Returns whether a failed fetch with this status is the origin's answer, which callers get in
     /// place of a stored response. A 404 or 410 is a failure only under `on_not_found: keep_old`.
     pub(crate) fn relays(&self, status: u32) -> bool {
-        self.version >= ConfigVersion::V2
-            && matches!(status, 300..500)
-            && !matches!(status, 404 | 408 | 410 | 429)
+        matches!(status, 300..500) && !matches!(status, 404 | 408 | 410 | 429)
     }
 
     pub(crate) fn is_credential_parameter(&self, http: &Http, name: &str) -> bool {
         http.credentials.is_credential_parameter(name) || self.credential_parameters.matches(name)
-    }
-
-    /// Returns whether an earlier configuration or release may have stored what is now a credential.
-    pub(crate) fn may_hold_credentials(&self, http: &Http) -> bool {
-        self.version >= ConfigVersion::V2 || self.names_credentials(http)
     }
 
     fn names_credentials(&self, http: &Http) -> bool {
@@ -335,10 +316,9 @@ impl ProxySettings {
     pub(crate) fn example() -> Self {
         Self {
             name: "api".into(),
-            version: ConfigVersion::V1,
             limits: ExplicitLimits::default(),
             vary_headers: NameSet::default(),
-            varies_by_all: false,
+            varies_by_all: true,
             ignore_headers: NameSet::default(),
             listen: ([127, 0, 0, 1], 0).into(),
             upstream: "api".into(),
@@ -350,14 +330,13 @@ impl ProxySettings {
             credential_parameters: NameSet::default(),
             replaces_credentials: false,
             drop_headers: Vec::new(),
-            fallback: Fallback::None,
-            is_per_caller: false,
+            fallback: Fallback::Public,
+            is_per_caller: true,
             graphql: Patterns::default(),
             post_reads: Patterns::default(),
             ignore_parameters: Patterns::default(),
             bypass: Patterns::default(),
             withdraw_on: Vec::new(),
-            warnings: Vec::new(),
             queries: Arc::default(),
             unshared: Arc::default(),
         }

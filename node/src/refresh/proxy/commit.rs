@@ -2,16 +2,12 @@
 
 use std::time::Duration;
 
-use holdfast_proto::{
-    Feature,
-    peer::{ValuePatch, command::Op},
-};
+use holdfast_proto::peer::{ValuePatch, command::Op};
 use holdfast_raft::View;
 use tokio::sync::SemaphorePermit;
 
 use super::{exchange::Exchange, fill::Call, turn::Turn};
 use crate::{
-    policy::ConfigVersion,
     refresh::{
         BRIEF_WAIT, FetchOutcome, FetchReport, ROUNDING_MS, catch_up, commit,
         failover::NO_TERM,
@@ -22,7 +18,7 @@ use crate::{
     },
     upstream::{
         Content,
-        http::reverse::{Fill, Verdict, fields},
+        http::reverse::{Fill, ProxyRequest, Verdict, fields},
     },
 };
 
@@ -58,12 +54,12 @@ impl Call<'_> {
         let _committing = claim.fills.committing.acquire().await;
         let mut response = prepared.unwrap_or_else(|| CallResult::withdrawal(self.times(exchange)));
         let mut has_moved = self.skip_own_fills(exchange);
-        let mut next_term = self.commit_term().await;
+        let mut term = calls.fill_term(&replica);
         let mut result = None;
         for _ in 0..ATTEMPTS {
-            let Some(term) = next_term.filter(|_| !claim.fills.is_superseded(self.position)) else {
+            if claim.fills.is_superseded(self.position) {
                 break;
-            };
+            }
             // A patch or a revalidation must refer to the committed entry.
             let is_unlogged = self
                 .stored
@@ -93,8 +89,9 @@ impl Call<'_> {
                 break;
             }
             // If the commit was applied after all, it fences its repetition.
-            next_term = self.commit_term().await;
-            let is_same_term = next_term == Some(term);
+            let next_term = calls.fill_term(&replica);
+            let is_same_term = next_term == term;
+            term = next_term;
             if is_same_term && replica.leads().is_none() {
                 // This replica may lack the fill that has fenced this one.
                 let _ = Box::pin(catch_up(&replica, BRIEF_WAIT)).await;
@@ -117,27 +114,9 @@ impl Call<'_> {
         report
     }
 
-    /// Returns whether the result can be committed now, or kept in the overlay. Without a leader, version 1 keeps
-    /// it only in failover mode.
-    pub(super) fn can_keep(&self) -> bool {
-        let replica = &self.flight.replica;
-        self.rules.proxy.version >= ConfigVersion::V2
-            || self.calls.fill_term(replica) != NO_TERM
-            || self.calls.node().is_failing_over(replica)
-    }
-
-    /// Returns the term to commit in. A result that cannot be kept without a leader waits for a brief election.
-    async fn commit_term(&self) -> Option<u64> {
-        let replica = &self.flight.replica;
-        if !self.can_keep() && replica.leader_lost_for().is_none() {
-            replica.some_leader(super::ELECTION_WAIT_MAX).await;
-        }
-        self.can_keep().then(|| self.calls.fill_term(replica))
-    }
-
     /// Moves the call's fence past the fills of this node's earlier calls, as long as nothing else has written
     /// the key. Returns whether there were any.
-    fn skip_own_fills(&mut self, exchange: &Exchange) -> bool {
+    pub(super) fn skip_own_fills(&mut self, exchange: &Exchange) -> bool {
         let fills = self.claim.call.older_fills();
         if fills.is_empty() {
             return false;
@@ -203,21 +182,23 @@ impl Call<'_> {
             return None;
         }
         let vary_headers = &self.rules.proxy.vary_headers;
-        let request = self
-            .claim
-            .call
-            .request
+        let sent = &self.claim.call.request;
+        // A 304 does not show that this caller would get the same body: two tenants' ETags may be equal.
+        let original = exchange.is_confirmation.then(|| response.request());
+        let original = original.flatten().map(|original| ProxyRequest {
+            caller: sent.caller.clone(),
+            ..original
+        });
+        let request = original
+            .as_ref()
+            .unwrap_or(sent)
             .for_refresh(|name| response.varies_by(name) || vary_headers.lists(name.as_str()));
-        let can_patch = self.flight.replica.supports(Feature::ValuePatches);
         let stored = self
             .stored
             .as_ref()
             .and_then(|stored| stored.response.as_ref());
         let same = stored.filter(|(old, _)| {
-            can_patch
-                && old.status == response.status
-                && old.body == response.body
-                && old.matches(&request)
+            old.status == response.status && old.body == response.body && old.matches(&request)
         });
         let fill = Fill {
             key: &self.claim.key,
@@ -225,7 +206,6 @@ impl Call<'_> {
             rules: self.store_rules(),
             times: exchange.times,
             source: exchange.source,
-            can_patch,
             same_body: same.map(|(_, value)| &value[..]),
         };
         let (fetched, directives) = fill.value(response, is_copy)?;

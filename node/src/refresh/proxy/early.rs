@@ -76,7 +76,7 @@ impl Call<'_> {
         let room = queue.try_reserve_commit_budget(prepared.as_ref().map_or(0, CallResult::bytes));
         let reusable = prepared
             .as_ref()
-            .filter(|prepared| !prepared.is_copy && room.is_some() && self.can_keep());
+            .filter(|prepared| !prepared.is_copy && room.is_some());
         let pending = reusable.and_then(|prepared| self.pending_fill(prepared));
         let wait = self.commit_wait(received.disposition, pending.is_some());
         let is_grouped = pending.is_some() && wait.is_zero() && self.may_group();
@@ -129,7 +129,10 @@ impl Call<'_> {
             if let (FetchOutcome::Committed { .. }, Some(revision)) =
                 (&report.outcome, received.revision)
             {
-                received.disposition = Disposition::Stored;
+                // Readers would take it from the entry, which may hold another caller's response by then.
+                if !sharing.reusable_for.is_zero() {
+                    received.disposition = Disposition::Stored;
+                }
                 sharing.revision = revision;
             }
         }
@@ -166,7 +169,6 @@ impl Call<'_> {
         let policy = self.rules.policy;
         let round_trip = || self.flight.replica.pace().round_trip;
         let least = match disposition {
-            _ if !self.can_keep() => return Duration::ZERO,
             Disposition::Copied => Duration::ZERO,
             Disposition::Unspecified if is_pending && !self.bypasses_near_leader() => {
                 Duration::ZERO

@@ -14,8 +14,12 @@ use super::{
 use crate::{
     refresh::{
         Failure, FetchOutcome, FetchReport,
-        breaker::{gate::BreakerPermit, hold::hold_if_requested, outage::Observation},
+        breaker::{
+            gate::BreakerPermit, health::indicates_outage, hold::hold_if_requested,
+            outage::Observation,
+        },
         commit,
+        failover::NO_TERM,
         fetch::flight::{attempt::FlightResult, call::CallFailure},
     },
     telemetry::metrics::upstream::CallOutcome,
@@ -120,6 +124,9 @@ impl<'a> Call<'a> {
     ) -> FetchReport {
         let failed = failure.failed;
         let request = &self.claim.call.request;
+        if indicates_outage(&failed) {
+            self.attempt(NO_TERM).note_outage(&self.calls.flights);
+        }
         if !failure.is_callers {
             let endpoint = self
                 .rules
@@ -165,6 +172,7 @@ impl<'a> Call<'a> {
         let sharing = general.map(|_| Sharing {
             reusable_for: Duration::MAX,
             revision: Revision::MAX,
+            is_exclusive: false,
         });
         let received = exchange.map(|exchange| Received {
             sharing,

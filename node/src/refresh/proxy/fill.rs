@@ -2,11 +2,13 @@
 //!
 //! | Verdict | The entry | Who gets the response |
 //! |--|--|--|
-//! | `Store` | Is replaced | Every reader that may reuse it |
+//! | `Store` | Is replaced | Every reader that may reuse it; without a lifetime, others only if it repeats the stored one |
 //! | `Copy` | Becomes a copy for outages | The call's own reader |
 //! | `Withdraw` | Is deleted | The call's own reader |
 //! | `Relay` | Stays | The call's own reader |
 //! | `Fail` | Stays, and backs off | The call's own reader; the others too if it reports an outage |
+//!
+//! A denial of the stored response first passes through `denied`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,6 +34,7 @@ use crate::{
     refresh::{
         Failure, FetchCause, FetchOutcome, FetchQueue, FetchReport,
         breaker::gate::BreakerPermit,
+        denials::DenialVerdict,
         failover::NO_TERM,
         fetch::{
             flight::{attempt::FetchAttempt, call::CallResult},
@@ -75,12 +78,12 @@ impl<'a> Call<'a> {
     /// Ends the call with what the origin has done.
     pub(super) async fn conclude(
         mut self,
-        result: Result<Exchange, FetchFailed>,
+        mut result: Result<Exchange, FetchFailed>,
         causes: &Causes,
         turn: Turn,
         permit: Option<BreakerPermit<'a>>,
     ) {
-        let failure = self.failure_of(&result);
+        let mut failure = self.failure_of(&result);
         self.record_health(&result, failure, causes, permit);
         self.claim.call.settled.cancel();
         if let Ok(exchange) = &result {
@@ -88,7 +91,22 @@ impl<'a> Call<'a> {
         }
         // Readers that joined after a reload must not get the old source's response.
         let is_redefined = self.attempt(NO_TERM).is_redefined();
+        let mut denial = None;
+        if let Ok(exchange) = &mut result
+            && !is_redefined
+        {
+            if failure.is_none() {
+                self.note_success(exchange);
+            }
+            denial = Box::pin(self.judge_denial(exchange)).await;
+            if denial == Some(DenialVerdict::Confirmed) && failure.take().is_some() {
+                exchange.verdict = Verdict::Withdraw;
+            }
+        }
         let report = match (result, failure) {
+            (Ok(exchange), _) if denial == Some(DenialVerdict::Doubted) => {
+                self.relay_denial(&exchange)
+            }
             (result, Some(failure)) => Box::pin(self.fail(result.ok(), failure, causes)).await,
             (Ok(exchange), None) if is_redefined => {
                 self.claim
@@ -120,7 +138,7 @@ impl<'a> Call<'a> {
             .map_or(Disposition::Copied, |_| Disposition::Unspecified);
         let received = Received {
             body: Some(body.clone()),
-            sharing: head.map(|head| self.sharing(&head, self.revision)),
+            sharing: head.map(|head| self.sharing(&head, None)),
             ..self.received(exchange, disposition)
         };
         self.claim
@@ -299,8 +317,15 @@ impl<'a> Call<'a> {
         }
         claim.call.publish(|progress| progress.is_committing = true);
         let reusable = prepared.as_ref().filter(|prepared| !prepared.is_copy);
+        let sharing = reusable.map(|prepared| self.sharing(prepared, Some(&exchange.response)));
+        let is_changing =
+            self.stored.is_some() && sharing.as_ref().is_some_and(|sharing| sharing.is_exclusive);
+        let changing = &self.calls.state().changing;
+        if is_changing || !changing.is_empty() {
+            changing.set(&claim.key, is_changing.then_some(&[]));
+        }
         let received = Received {
-            sharing: reusable.map(|prepared| self.sharing(prepared, self.revision)),
+            sharing,
             age_ms: reusable.map_or(0, |prepared| millis(prepared.took + prepared.control.age)),
             ..self.received(&exchange, disposition)
         };
@@ -338,14 +363,26 @@ impl<'a> Call<'a> {
         }
     }
 
-    fn sharing(&self, result: &CallResult, revision: Revision) -> Sharing {
+    /// Decides who may share a response. It is `whole` once its body has arrived.
+    fn sharing(&self, result: &CallResult, whole: Option<&StoredResponse>) -> Sharing {
         let lifetime = self.attempt(NO_TERM).lifetime(result, false);
         let window_ms = lifetime
             .fresh_ms
             .saturating_add(lifetime.stale_while_revalidate_ms);
+        let reusable_for = Duration::from_millis(window_ms).saturating_sub(result.control.age);
+        let stored = self
+            .stored
+            .as_ref()
+            .and_then(|stored| stored.response.as_ref());
+        let is_repeat = || {
+            whole
+                .zip(stored)
+                .is_some_and(|(new, (old, _))| new.repeats(old))
+        };
         Sharing {
-            reusable_for: Duration::from_millis(window_ms).saturating_sub(result.control.age),
-            revision,
+            reusable_for,
+            revision: self.revision,
+            is_exclusive: reusable_for.is_zero() && !is_repeat(),
         }
     }
 

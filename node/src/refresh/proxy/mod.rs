@@ -14,12 +14,14 @@
 //!
 //! - A call belongs to its own task. It outlives its readers, and its node's leadership.
 //! - No response is dropped and requested again for being slow, large or unstorable.
+//! - A response that may not be reused reaches a second reader only if it repeats the stored one.
 //! - A key's fills are ordered by the starts of their calls, and none fences its successor.
 //! - No caller paces a fill. A full budget stops storing, and never relaying.
 
 mod body;
 mod call;
 mod commit;
+mod denied;
 mod early;
 mod exchange;
 mod failure;
@@ -51,7 +53,6 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{
     pass::PassedCall,
-    plan::StoredState,
     reply::{Disposition, EntryRef, Fault, ProxyRead, Relayed, Reply, StoredUse},
 };
 use self::{
@@ -73,6 +74,9 @@ pub(crate) struct ProxyState {
     errors: RecentKeys,
     /// The keys whose last response came after `fetch_timeout`.
     slow: RecentKeys,
+    /// The keys whose last response was exclusive, and differed from the one before. Waiting for another reader's
+    /// call would only double their latency.
+    changing: RecentKeys,
     /// The forms of the URLs whose response was both late and unshareable, as a long poll's is.
     polls: RecentKeys,
     /// The upstreams that the leader has reached after this node could not.
@@ -100,6 +104,7 @@ impl ProxyState {
             calls: CallTable::default(),
             errors: RecentKeys::new(clock.clone()),
             slow: RecentKeys::new(clock.clone()),
+            changing: RecentKeys::new(clock.clone()),
             polls: RecentKeys::new(clock.clone()),
             unreachable: RecentKeys::new(clock.clone()),
             writes: RecentKeys::new(clock.clone()),
@@ -225,9 +230,6 @@ impl OriginCalls {
                 Some(leader) if leader.is_self => return None,
                 Some(leader) => match Box::pin(self.read_remotely(read, route, leader)).await {
                     Ok(reply) => return Some(reply),
-                    Err(PeerFailure::OlderRelease) => {
-                        return Box::pin(self.read_from_older(read, route, leader)).await;
-                    }
                     Err(failure) => failure,
                 },
                 None => PeerFailure::Lost,

@@ -62,7 +62,7 @@ impl OriginCalls {
             } else {
                 record
             };
-            let mut evidence = queue.gate.evidence(record.as_ref(), Some(features), now);
+            let mut evidence = queue.gate.evidence(record.as_ref(), features, now);
             let throttled = || {
                 queue
                     .gate

@@ -1,6 +1,6 @@
 //! Decides whether a read reuses the stored response, is refused, or calls the origin, and how long it waits.
 //!
-//! Under version 2's defaults, earlier failures refuse only a read that has a stored response to be served.
+//! By default, earlier failures refuse only a read that has a stored response to be served.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -15,8 +15,7 @@ use holdfast_raft::{Replica, View};
 use super::{Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply, StoredUse};
 use crate::{
     policy::{
-        ConfigVersion, ExplicitSettings, Policy, Read, RetryAfterScope, millis,
-        proxy::ProxySettings, rules::Rules,
+        ExplicitSettings, Policy, Read, RetryAfterScope, millis, proxy::ProxySettings, rules::Rules,
     },
     refresh::{
         BRIEF_WAIT, Failure, OriginHealth, PendingFill,
@@ -27,8 +26,7 @@ use crate::{
         Upstream,
         http::{
             Http,
-            freshness::forbids_stale,
-            reverse::{CallerCredentials, Fallback, ProxyRequest, StoredResponse, is_copy},
+            reverse::{CallerCredentials, ProxyRequest, StoredResponse, is_copy},
         },
     },
 };
@@ -55,15 +53,6 @@ pub(super) struct Stored {
     pub(super) response: Option<(StoredResponse, Bytes)>,
     /// Set if the entry is not committed yet.
     pub(super) pending: Option<Arc<PendingFill>>,
-}
-
-/// What decides whether a stored response is served in place of a failure.
-#[derive(Clone, Copy)]
-pub(crate) struct StoredState {
-    is_copy: bool,
-    is_error: bool,
-    /// It has expired, and is kept only because of the proxy's `fallback`.
-    is_extended: bool,
 }
 
 /// The terms on which a read waits for a call.
@@ -107,8 +96,7 @@ impl<'a> KeyRules<'a> {
     pub(super) fn fail_alike(&self, one: &ProxyRequest, other: &ProxyRequest, status: u32) -> bool {
         let lasting = |request: &ProxyRequest| request.for_refresh(|_| false).headers;
         // A timeout may be due to a deadline in the headers of one call.
-        self.proxy.version < ConfigVersion::V2
-            || one.headers == other.headers
+        one.headers == other.headers
             || (!matches!(status, 408 | 504) && lasting(one) == lasting(other))
     }
 }
@@ -146,36 +134,6 @@ impl Stored {
         let view = &self.view;
         self.is_copy()
             || (!view.is_invalidated() && view.timeline().stale_until() <= view.changed_at())
-    }
-}
-
-impl StoredState {
-    pub(crate) fn of(
-        proxy: &ProxySettings,
-        response: &StoredResponse,
-        is_copy: bool,
-        is_expired: bool,
-    ) -> Self {
-        let is_error = response.status.is_client_error();
-        let is_strict = is_expired && (is_error || forbids_stale(&response.headers));
-        Self {
-            is_copy,
-            is_error,
-            is_extended: is_strict && proxy.fallback != Fallback::None,
-        }
-    }
-
-    /// Returns whether the response is served after `fault`. One that was never meant for reuse does not
-    /// outlast the origin's refusal.
-    pub(crate) fn outlasts(self, proxy: &ProxySettings, fault: &Fault) -> bool {
-        match fault.status {
-            _ if !fault.is_rejection() => true,
-            status if self.is_copy || proxy.relays(status) => false,
-            // Under version 1, a denial counts as an outage unless `withdraw_on` lists it.
-            401 | 403 | 451 => !(self.is_extended && self.is_error),
-            404 | 410 => true,
-            status => !(self.is_extended && status >= 300),
-        }
     }
 }
 
@@ -338,7 +296,7 @@ impl OriginCalls {
         let is_routine = live.is_some_and(|stored| !must_wait(read, rules, stored, now));
         let queue_patience = match patience {
             Some(wait) if wait < rules.policy.hard_timeout => Some(wait),
-            _ if rules.proxy.bypasses_queue() => None,
+            _ if !rules.proxy.limits.restrict_calls() => None,
             Some(wait) if is_routine => Some(wait.min(BRIEF_WAIT)),
             patience => patience,
         };
@@ -374,19 +332,13 @@ impl OriginCalls {
         };
         let mut evidence = self.flights.breakers.evidence_for_reader(replica, &fetch);
         let now = replica.now();
-        let state = stored.filter(|_| falls_back).and_then(|stored| {
-            let is_expired = stored.view.phase(now) == Phase::StaleOnError;
-            Some(StoredState::of(
-                proxy,
-                stored.live()?,
-                stored.is_copy(),
-                is_expired,
-            ))
-        });
-        evidence.overrides_backoff = evidence.key_failure.is_some_and(|failure| match state {
+        let fallback = stored.filter(|stored| falls_back && stored.live().is_some());
+        evidence.overrides_backoff = evidence.key_failure.is_some_and(|failure| match fallback {
             // The origin has answered, and only the commit of its response or withdrawal has failed.
             _ if failure.is_of_commit() || failure.class == FailureClass::NoStore => true,
-            Some(state) => !state.outlasts(proxy, &Fault::of_refusal(&failure, now)),
+            Some(stored) => {
+                !Fault::of_refusal(&failure, now).allows_stored(proxy, stored.is_copy())
+            }
             None => !self.refuses_miss(key, request, rules, &failure),
         });
         evidence.is_outside_outage |= !falls_back && !proxy.breaker_refuses_misses();
@@ -404,8 +356,7 @@ impl OriginCalls {
         let KeyRules { proxy, .. } = rules;
         let is_throttled = matches!(failure.status, 429 | 503)
             && proxy.limits.retry_after == Some(RetryAfterScope::Key);
-        let is_configured =
-            proxy.version < ConfigVersion::V2 || rules.explicit.error_ttl || is_throttled;
+        let is_configured = rules.explicit.error_ttl || is_throttled;
         let is_outage = match failure.class {
             // It may have been a long poll's.
             FailureClass::Timeout => proxy.limits.fetch_timeout.is_some(),
@@ -437,6 +388,7 @@ impl OriginCalls {
         stored: Option<&Stored>,
     ) -> bool {
         rules.proxy.is_unshared(key)
+            || self.state().changing.get(key).is_some()
             || stored.map_or_else(|| self.state().is_like_long_poll(key), Stored::is_copy)
     }
 }
@@ -464,7 +416,7 @@ fn wait_limit(
         stored.view.is_due(now).then_some(Duration::ZERO)
     } else {
         let is_expired = stored.view.phase(now) == Phase::StaleOnError;
-        is_expired.then(|| rules.all.policy_set().refresh_wait(&read.key, rules.policy))
+        is_expired.then(|| rules.policy.refresh_wait())
     }
 }
 

@@ -12,6 +12,7 @@ use http::header::RANGE;
 use super::peer::HeldResponse;
 use crate::{
     error::{Error, UpstreamFailure},
+    policy::proxy::ProxySettings,
     refresh::{Failure, PendingFill, is_outage_status},
     upstream::{
         FetchFailed,
@@ -31,8 +32,6 @@ pub(crate) struct ProxyRead {
     pub(crate) fallback: StoredUse,
     pub(crate) id: u64,
     pub(crate) wait_max: Option<Duration>,
-    /// It comes from a node of an earlier release, which takes no streamed body.
-    pub(crate) is_from_older: bool,
 }
 
 /// The result of a read. A `revision` is that at which the key's entry must be read.
@@ -98,10 +97,6 @@ impl ProxyRead {
     /// Returns whether the call asks for the whole response, from which the caller gets a range.
     pub(crate) fn widens_range(&self) -> bool {
         !self.is_alone && self.request.per_call.contains_key(RANGE)
-    }
-
-    pub(super) fn needs_whole(&self) -> bool {
-        self.is_from_older || self.widens_range()
     }
 }
 
@@ -197,6 +192,12 @@ impl Fault {
             FailureClass::Status => self.status != 0 && !is_outage_status(self.status),
             class => matches!(class, FailureClass::NoStore | FailureClass::Refused),
         }
+    }
+
+    /// Returns whether a stored response is served in place of this fault. A copy was never meant for reuse, so
+    /// it outlasts no rejection.
+    pub(crate) fn allows_stored(&self, proxy: &ProxySettings, is_copy: bool) -> bool {
+        !self.is_rejection() || !(is_copy || proxy.relays(self.status))
     }
 
     /// Returns the error for the caller, which says whether the origin can have received the request.

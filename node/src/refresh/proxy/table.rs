@@ -110,7 +110,7 @@ pub(super) struct Received {
     /// The body, unless `response` has it.
     pub(super) body: Option<Arc<BodyBuffer>>,
     pub(super) disposition: Disposition,
-    /// Set if readers other than the call's own may have it.
+    /// Set unless its status or headers reserve it for the call's own reader.
     pub(super) sharing: Option<Sharing>,
     /// The revision of its commit, or of the withdrawal that it has caused.
     pub(super) revision: Option<Revision>,
@@ -124,6 +124,9 @@ pub(super) struct Sharing {
     pub(super) reusable_for: Duration,
     /// It reflects the changes up to this revision.
     pub(super) revision: Revision,
+    /// It may not be reused, and nothing shows that another request would have got the same. It may be a ticket or
+    /// a new ID, so only the call's own reader gets it.
+    pub(super) is_exclusive: bool,
 }
 
 /// Keeps a call in the table until it is dropped.
@@ -317,6 +320,14 @@ impl KeyFills {
         let mut newest = self.newest.lock();
         *newest = position.max(*newest);
         (*newest == position).then(act)
+    }
+}
+
+impl Received {
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.sharing
+            .as_ref()
+            .is_none_or(|sharing| sharing.is_exclusive)
     }
 }
 

@@ -8,15 +8,12 @@ use std::{sync::Arc, time::Duration};
 use holdfast_raft::task;
 
 use super::{Fault, OriginCalls, plan::KeyRules};
-use crate::{
-    policy::ConfigVersion,
-    refresh::{
-        BRIEF_WAIT, FetchCause, FetchQueue, Flights,
-        fetch::{
-            flight::PACE_EVERY,
-            leader_check::{LeaderCheck, LeaderState},
-            queue::{HeldSlot, Ticket},
-        },
+use crate::refresh::{
+    BRIEF_WAIT, FetchCause, FetchQueue, Flights,
+    fetch::{
+        flight::PACE_EVERY,
+        leader_check::{LeaderCheck, LeaderState},
+        queue::{HeldSlot, Ticket},
     },
 };
 
@@ -36,7 +33,7 @@ struct QueuedTurn {
 }
 
 impl OriginCalls {
-    /// Waits until the limits allow a call. Without a `cause`, the default limit applies only under version 1.
+    /// Waits until the limits allow a call. Without a `cause`, only a configured limit applies.
     pub(super) async fn turn(
         &self,
         rules: &KeyRules<'_>,
@@ -44,8 +41,7 @@ impl OriginCalls {
     ) -> Result<Turn, Fault> {
         let limits = rules.proxy.limits;
         let queue = self.flights.queues.get(&rules.policy.upstream);
-        let needs_slot = limits.has_max_concurrent || rules.proxy.version < ConfigVersion::V2;
-        let cause = cause.or(needs_slot.then_some(FetchCause::Miss));
+        let cause = cause.or(limits.has_max_concurrent.then_some(FetchCause::Miss));
         // A slot is sure to become free, whereas a rate may be used up for an hour.
         let patience = if limits.has_rate_limit || rules.explicit.hard_timeout {
             rules.policy.hard_timeout

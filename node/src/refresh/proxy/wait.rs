@@ -69,6 +69,7 @@ impl OriginCalls {
         {
             *entry = waiter.latest_entry().await;
         }
+        Box::pin(self.enforce_denial(read, replica, &rules, &mut reply)).await;
         reply
     }
 
@@ -96,7 +97,7 @@ impl Waiter<'_> {
             let stored = calls
                 .stored_for(&read.key, &read.request, replica, rules)
                 .await;
-            let terms = match calls.plan(read, replica, rules, stored.as_ref()) {
+            let mut terms = match calls.plan(read, replica, rules, stored.as_ref()) {
                 ControlFlow::Break(reply) => return reply,
                 ControlFlow::Continue(terms) => terms,
             };
@@ -105,6 +106,17 @@ impl Waiter<'_> {
             had_entry |= entry.is_some();
             let is_last = rounds_left == 0;
             may_share &= !is_last && !calls.is_unshared(rules, &read.key, stored.as_ref());
+            if self.would_queue_in_vain(&terms) {
+                terms.queue_patience = Some(Duration::ZERO);
+                // A call that no other reader can use would only take the turn of one that is awaited.
+                if !may_share {
+                    return Reply::Failed {
+                        fault: Fault::NOT_AWAITED,
+                        relayed: None,
+                        entry,
+                    };
+                }
+            }
             let seat = self.take_seat(&terms, stored, may_share, is_last).await;
             let waited = match seat {
                 Ok(seat) => self.wait(seat, terms, had_entry, timed_from).await,
@@ -128,6 +140,19 @@ impl Waiter<'_> {
             }
         }
         Reply::Unavailable
+    }
+
+    /// Returns whether a configured limit would hold the read's call back until it takes the stored response anyway.
+    fn would_queue_in_vain(&self, terms: &WaitTerms) -> bool {
+        let Self { calls, rules, .. } = self;
+        rules.proxy.limits.restrict_calls()
+            && terms.patience.is_some_and(|wait| !wait.is_zero())
+            && self.read.max_age.is_none()
+            && calls
+                .flights
+                .queues
+                .get(&rules.policy.upstream)
+                .is_congested(calls.node())
     }
 
     /// Joins the key's latest call, or starts another.
@@ -181,7 +206,7 @@ impl Waiter<'_> {
                 let purpose = Purpose::Read {
                     is_alone: read.is_alone,
                     is_forced: read.tolerance() != Duration::MAX,
-                    needs_whole: terms.falls_back || read.needs_whole(),
+                    needs_whole: terms.falls_back || read.widens_range(),
                     falls_back: terms.falls_back,
                     planned: (!is_last).then_some(planned),
                 };
@@ -224,7 +249,7 @@ impl Waiter<'_> {
             return progress.outcome.is_none();
         };
         let is_usable = match &progress.outcome {
-            Some(Outcome::Response(received)) => received.sharing.is_some(),
+            Some(Outcome::Response(received)) => !received.is_exclusive(),
             Some(Outcome::Failed(..) | Outcome::Skipped) => false,
             // The origin may have hung, and recovered since.
             None => !progress.is_silent || progress.arriving.is_some() || progress.is_committing,
@@ -260,7 +285,7 @@ impl Waiter<'_> {
         has_entry: bool,
         timed_from: Duration,
     ) -> ControlFlow<Reply, Retry> {
-        // Accounts share a key if one of them still uses the entry that earlier settings have stored.
+        // Accounts share a key if the reader's node has other settings.
         let account = |request: &ProxyRequest| self.rules.proxy.account(&request.headers);
         if !seat.is_own && account(&seat.call.request) != account(&self.read.request) {
             return ControlFlow::Continue(Retry::Alone);
@@ -275,11 +300,18 @@ impl Waiter<'_> {
                     return self.take_failure(&seat, *fault, received.as_deref(), &terms);
                 }
                 (Some(Outcome::Skipped), _) => return ControlFlow::Continue(Retry::Shared),
+                // Only the whole body can show that the response repeats the stored one.
+                (None, Some(received))
+                    if terms.falls_back
+                        && received
+                            .sharing
+                            .as_ref()
+                            .is_some_and(|sharing| sharing.is_exclusive) => {}
                 (None, Some(received)) if !progress.is_committing => {
                     let taken = self.take(&seat, received).await;
                     // Without a length, the body may outgrow the buffer, and then reaches only one reader.
                     let can_stream = !terms.falls_back
-                        && !self.read.needs_whole()
+                        && !self.read.widens_range()
                         && (seat.is_own || received.response.headers.contains_key(CONTENT_LENGTH));
                     if can_stream || !matches!(taken, ControlFlow::Break(Reply::Response { .. })) {
                         return taken;
@@ -366,7 +398,11 @@ impl Waiter<'_> {
             if is_kept && let Some(selection) = received.response.other_selection(&read.request) {
                 return ControlFlow::Break(Reply::OtherVariant(selection));
             }
-            let Some(sharing) = &received.sharing else {
+            let Some(sharing) = received
+                .sharing
+                .as_ref()
+                .filter(|_| !received.is_exclusive())
+            else {
                 return ControlFlow::Continue(Retry::Alone);
             };
             let tags = fields::tags(&received.response.headers);

@@ -15,7 +15,7 @@ use super::{
     call::CallResult,
 };
 use crate::{
-    policy::{ConfigVersion, Policy, directives, millis, rules::Rules},
+    policy::{Policy, directives, millis, rules::Rules},
     refresh::{FetchOutcome, FetchReport, Need, commit, failover::NO_TERM},
     upstream::http::reverse::{Fallback, is_copy},
 };
@@ -76,7 +76,7 @@ impl FetchAttempt<'_> {
             lifetime.stale_while_revalidate_ms = 0;
         } else if self.has_strict_ttl(response) {
             lifetime.stale_while_revalidate_ms = 0;
-        } else if proxy.version >= ConfigVersion::V2 && self.states_only_lifetime(response) {
+        } else if self.states_only_lifetime(response) {
             lifetime.stale_while_revalidate_ms = 0;
             if let Some(pause) = response.pause {
                 directives::pace(lifetime, response.control.age, pause, self.policy);

@@ -12,11 +12,10 @@ use holdfast_proto::{
     },
     v1::FailureClass,
 };
-use holdfast_raft::{CallError, Leader, Route, View};
+use holdfast_raft::{Leader, Route, View};
 use rand::seq::IteratorRandom as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 
 use super::{FREE_BYTES, KEEPALIVE_INTERVAL, PeerFailure, pool::PeerStream};
 use crate::{
@@ -240,20 +239,15 @@ impl OriginCalls {
         let (requests, later) = mpsc::channel(1);
         let sent = stream::iter([message]).chain(ReceiverStream::new(later));
         let opened = Box::pin(peers.open_origin_call(leader.id, place.connection, sent));
-        match self.while_alive(route, leader, opened).await? {
-            Ok(responses) => Ok(Box::new(PeerStream {
-                requests,
-                responses,
-                shard: route.shard(),
-                leader,
-                opened_at: now,
-                _place: place,
-            })),
-            Err(CallError::Refused(status)) if status.code() == Code::Unimplemented => {
-                Err(PeerFailure::OlderRelease)
-            }
-            Err(_) => Err(PeerFailure::Lost),
-        }
+        let responses = self.while_alive(route, leader, opened).await?;
+        Ok(Box::new(PeerStream {
+            requests,
+            responses: responses.map_err(|_| PeerFailure::Lost)?,
+            shard: route.shard(),
+            leader,
+            opened_at: now,
+            _place: place,
+        }))
     }
 
     /// Waits for the leader's next message, unless its silence shows that it is gone.

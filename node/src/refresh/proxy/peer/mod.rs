@@ -4,7 +4,6 @@
 //! leadership. It sends a body only as far as the other node's credit allows, and so at the caller's pace.
 
 mod client;
-pub(crate) mod older;
 mod pool;
 mod server;
 
@@ -27,7 +26,6 @@ const FREE_BYTES: usize = READ_AHEAD_BYTES;
 /// Why the leader has not replied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PeerFailure {
-    OlderRelease,
     NotLeading,
     /// It may have called the origin.
     Lost,

@@ -83,13 +83,8 @@ impl OriginCalls {
         self.state().served.closed().await;
     }
 
-    /// Replaces a pending fill whose value exceeds `bytes_max`: by its commit, or by its response, which can stream.
-    pub(super) async fn without_fill_above(
-        &self,
-        bytes_max: usize,
-        reply: Reply,
-        read: &ProxyRead,
-    ) -> Reply {
+    /// Replaces a pending fill whose value would need credit: by its commit, or by its response, which can stream.
+    async fn without_large_fill(&self, reply: Reply, read: &ProxyRead) -> Reply {
         let committed = async |fill: &refresh::PendingFill| {
             let replica = self.node().replica_of(&read.key)?;
             self.flush_key(&read.key).await;
@@ -100,10 +95,8 @@ impl OriginCalls {
             Reply::Stored {
                 entry: EntryRef::Pending(fill),
                 is_fetched,
-            } if fill.view.value_len() > bytes_max => {
-                if (!is_fetched || read.is_from_older)
-                    && let Some(entry) = committed(&fill).await
-                {
+            } if fill.view.value_len() > FREE_BYTES => {
+                if !is_fetched && let Some(entry) = committed(&fill).await {
                     return Reply::Stored { entry, is_fetched };
                 }
                 let respond = |relayed| Reply::Response {
@@ -116,7 +109,7 @@ impl OriginCalls {
                 fault,
                 relayed,
                 entry: Some(EntryRef::Pending(fill)),
-            } if fill.view.value_len() > bytes_max => Reply::Failed {
+            } if fill.view.value_len() > FREE_BYTES => Reply::Failed {
                 fault,
                 relayed,
                 entry: committed(&fill).await,
@@ -127,7 +120,7 @@ impl OriginCalls {
 
     /// Checks a read that another node has sent. That node may have other settings, and may share what
     /// this one takes for a credential.
-    pub(super) fn accept_read(&self, key: &Key, request: &ProxyRequest, replica: &Replica) -> bool {
+    fn accept_read(&self, key: &Key, request: &ProxyRequest, replica: &Replica) -> bool {
         let rules = self.node().rules.load();
         let shard = self.node().replicas.route(key).map(|route| route.shard());
         shard == Some(replica.shard())
@@ -184,14 +177,11 @@ impl CallerStream {
             fallback: read.fallback(),
             id: read.id,
             wait_max: read.wait_max_ms.map(Duration::from_millis),
-            is_from_older: false,
         };
         let mut reply = ProxiedReply::default();
         let answer = async {
             let answered = self.calls.read_here(&read, &self.replica).await;
-            self.calls
-                .without_fill_above(FREE_BYTES, answered, &read)
-                .await
+            self.calls.without_large_fill(answered, &read).await
         };
         let (relayed, entry, is_fetched) = match self.keep_alive(answer).await {
             Reply::Unavailable => return self.refuse_unknown().await,

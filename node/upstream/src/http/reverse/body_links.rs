@@ -28,7 +28,6 @@ pub fn may_be_text(headers: &HeaderMap) -> bool {
 
 impl Http {
     /// Returns whether a body has a URL below the base that does not lead to the host `proxy`.
-    #[doc(hidden)]
     pub async fn has_links_past(
         &self,
         proxy: &Authority,
@@ -57,7 +56,6 @@ impl Http {
     }
 
     /// Returns whether a caller that uses `host` has kept the origin's name.
-    #[doc(hidden)]
     pub fn is_named(&self, host: &Authority) -> bool {
         self.credentials
             .urls
@@ -68,7 +66,6 @@ impl Http {
 
     /// Returns whether setting the upstream's `Host` is still to be tried, and would give links that work.
     /// They would repeat a base URL's path, and may keep its `https`.
-    #[doc(hidden)]
     pub fn may_send_proxy_host(&self, is_proxy_encrypted: bool) -> bool {
         let fits =
             |base: &Url| base.path() == "/" && (is_proxy_encrypted || base.scheme() == "http");

@@ -26,31 +26,26 @@ pub enum BodyReport {
 
 impl Http {
     /// Returns whether `fail_if` needs each whole body.
-    #[doc(hidden)]
     pub fn checks_bodies(&self) -> bool {
-        self.spec.fail_if().is_some()
+        self.spec.fail_if.is_some()
     }
 
     /// Fails for a close-delimited body, if the upstream refuses those.
-    #[doc(hidden)]
     pub fn check_framing(&self, is_close_delimited: bool) -> Result<(), FetchFailed> {
         response::allow_framing(is_close_delimited, &self.spec)
     }
 
     /// Returns the upstream's `max_body_bytes`.
-    #[doc(hidden)]
     pub fn max_body_bytes(&self) -> u64 {
         self.spec.bounds.max_body_bytes
     }
 
     /// Reserves memory for a body, unless the upstream's budget is used up.
-    #[doc(hidden)]
     pub fn try_reserve_body(&self, bytes: u64) -> Option<BodyPermit> {
         self.client.budget.try_reserve(bytes)
     }
 
     /// Returns what the body reports. Fails if the body is visibly truncated.
-    #[doc(hidden)]
     pub async fn body_report(
         &self,
         headers: &HeaderMap,

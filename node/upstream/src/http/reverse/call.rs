@@ -17,7 +17,7 @@ use super::{Identity, OriginBody, fields, judged_status, links};
 use crate::{
     FetchFailed,
     http::{
-        Http,
+        EndpointRegion, Http,
         auth::Auth,
         client::{Client, OpenResponse},
         connection::Upload,
@@ -26,8 +26,11 @@ use crate::{
         request::OriginRequest,
         response, should_fail_over,
     },
-    template::EndpointRegion,
 };
+
+/// Marks the source of validators whose response is stored with the request that produced it. Releases before
+/// 0.2.0 could file a body under another caller's request, and every 304 would keep it there.
+const TRUSTED_VALIDATORS: u64 = 1;
 
 /// A request to the origin.
 pub struct OriginCall<'a> {
@@ -59,8 +62,6 @@ pub enum CallKind<'a> {
     Write {
         /// Takes the place of the call's `body`.
         upload: Option<Upload>,
-        /// It may take a connection that has just answered.
-        reuses_connection: bool,
     },
 }
 
@@ -95,7 +96,6 @@ impl OriginResponse {
 impl Http {
     /// Calls the endpoints in turn. Each but the last gets a share of `fetch_timeout` to answer a fetch.
     /// The caller limits the whole call.
-    #[doc(hidden)]
     pub async fn call(&self, call: &OriginCall<'_>) -> Result<OriginResponse, FetchFailed> {
         let is_fetch = matches!(call.kind, CallKind::Fetch(_));
         let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
@@ -124,7 +124,6 @@ impl Http {
     }
 
     /// Has the next calls prefer another endpoint than one whose body has broken off.
-    #[doc(hidden)]
     pub fn note_cut_body(&self, endpoint: usize, failed: FetchFailed) {
         if should_fail_over(failed) {
             self.mark_down(endpoint, failed);
@@ -132,27 +131,26 @@ impl Http {
     }
 
     /// Returns whether a request's signature covers its body, which therefore cannot stream.
-    #[doc(hidden)]
     pub fn signs_bodies(&self) -> bool {
         matches!(self.auth, Some(Auth::Signer(_) | Auth::Aws(_)))
     }
 
     /// Returns the upstream's `fetch_timeout`.
-    #[doc(hidden)]
     pub fn fetch_timeout(&self) -> Duration {
         self.spec.bounds.fetch_timeout
     }
 
     /// Returns the region of each endpoint that names one.
-    #[doc(hidden)]
     pub fn regions(&self) -> impl Iterator<Item = &EndpointRegion> {
-        self.spec.urls.iter().filter_map(|url| url.region.as_ref())
+        self.spec
+            .endpoints
+            .iter()
+            .filter_map(|url| url.region.as_ref())
     }
 
     /// Returns the region of an endpoint, if the origin has endpoints elsewhere that may lag behind it.
-    #[doc(hidden)]
     pub fn region_among_several(&self, endpoint: usize) -> Option<&str> {
-        let urls = &self.spec.urls;
+        let urls = &self.spec.endpoints;
         let own = &urls.get(endpoint)?.region;
         let has_others = urls.iter().any(|other| other.region != *own);
         Some(&own.as_ref().filter(|_| has_others)?.name)
@@ -182,7 +180,7 @@ impl Http {
         request.body = call.body.clone();
         let (client, auth) = self.client_of(call.identity);
         // Without the query, which may hold a secret.
-        let source = self.source(&base[..Position::AfterPath]);
+        let source = self.source(&base[..Position::AfterPath]) ^ TRUSTED_VALIDATORS;
         let known = match call.kind {
             CallKind::Fetch(Some((stored, from))) if from == source => {
                 freshness::validators(stored, source)
@@ -190,13 +188,9 @@ impl Http {
             _ => None,
         };
         let requested_ms = self.clock.wall_ms();
-        let (answered, is_conditional) = if let CallKind::Write {
-            upload,
-            reuses_connection,
-        } = &call.kind
-        {
+        let (answered, is_conditional) = if let CallKind::Write { upload } = &call.kind {
             let request = Cow::Borrowed(&request);
-            let sent = send_write(client, request, upload.as_ref(), auth, *reuses_connection);
+            let sent = send_write(client, request, upload.as_ref(), auth);
             (Box::pin(sent).await?, false)
         } else {
             let policy = &AddressPolicy::Configured;
@@ -253,14 +247,13 @@ async fn send_write(
     mut request: Cow<'_, OriginRequest>,
     upload: Option<&Upload>,
     auth: Option<&Auth>,
-    may_reuse: bool,
 ) -> Result<OpenResponse, FetchFailed> {
     let Some(auth) = auth else {
-        return client.send_once(&request, upload, may_reuse).await;
+        return client.send_once(&request, upload).await;
     };
     let request = request.to_mut();
     let proof = auth.authorize(request).await?;
-    let (response, connection) = client.send_once(request, upload, may_reuse).await?;
+    let (response, connection) = client.send_once(request, upload).await?;
     if response.status() == StatusCode::UNAUTHORIZED {
         let renewed = auth.reauthorize(&proof, response.status(), response.headers(), request);
         Box::pin(renewed).await;

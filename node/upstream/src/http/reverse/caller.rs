@@ -107,7 +107,8 @@ impl CallerCredentials {
         digest
     }
 
-    /// Encrypts the value of `key` as one part.
+    /// Encrypts the value of `key` as one part, as some stored entries are.
+    #[cfg(test)]
     pub(super) fn seal(&self, key: &[u8], value: &[u8]) -> Bytes {
         seal_part(&self.cipher(key), b"", value).into()
     }

@@ -103,7 +103,7 @@ impl ConfiguredCredentials {
             }
         }
         let fill = |url: &UrlTemplate| url.fill_with(&[], &[], Some(secrets));
-        found.urls = spec.urls.iter().map(fill).collect();
+        found.urls = spec.urls().map(fill).collect();
         for url in found.urls.iter().flatten() {
             found.parameters.extend(url.query_pairs().into_owned());
         }

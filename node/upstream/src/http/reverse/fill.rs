@@ -4,11 +4,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use holdfast_proto::peer::{Directives, Validators};
-use http::header::{self, HeaderMap, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::{
     CallerCredentials, OriginResponse, ProxyRequest, StoreRules, StoredResponse,
-    caller::SEAL_BYTES, fields, message::entry_type,
+    caller::SEAL_BYTES, fields, incidental, message::entry_type,
 };
 use crate::{
     CacheDirectives, Content, Fetched, Value,
@@ -37,8 +37,6 @@ pub struct Fill<'a> {
     pub times: ExchangeTimes,
     /// See [`OriginResponse::source`].
     pub source: u64,
-    /// The cluster can patch a value.
-    pub can_patch: bool,
     /// The stored value, if it has the same body. That body keeps its bytes when it is encrypted.
     pub same_body: Option<&'a [u8]>,
 }
@@ -70,6 +68,22 @@ impl StoredResponse {
         response.headers.remove(header::AGE);
         response.headers.extend(head.headers);
         response
+    }
+
+    /// Returns whether the origin has sent the same response twice, apart from the headers that describe one
+    /// exchange. A nonce or a ticket can be in a header, too.
+    pub fn repeats(&self, earlier: &Self) -> bool {
+        let has_same = |name: &HeaderName| {
+            describes_exchange(name.as_str())
+                || self.headers.get_all(name) == earlier.headers.get_all(name)
+        };
+        self.status == earlier.status
+            && self.body == earlier.body
+            && self
+                .headers
+                .keys()
+                .chain(earlier.headers.keys())
+                .all(has_same)
     }
 }
 
@@ -106,6 +120,7 @@ impl Fill<'_> {
                 },
                 content_type: entry_type(caller.is_some(), is_copy).to_owned(),
             }),
+            http_directives: None,
             said: CacheDirectives::default(),
             validators: None,
         };
@@ -127,9 +142,6 @@ impl Fill<'_> {
     }
 
     fn seal(&self, caller: &CallerCredentials, response: &StoredResponse, encoded: &[u8]) -> Bytes {
-        if !self.can_patch {
-            return caller.seal(self.key, encoded);
-        }
         let parts = encoded.split_at(encoded.len() - response.body.len());
         caller.seal_apart(self.key, parts, self.same_body)
     }
@@ -146,5 +158,49 @@ impl Fill<'_> {
                 source: self.source,
             },
         })
+    }
+}
+
+/// Returns whether a response header differs between calls although the resource has not changed.
+#[rustfmt::skip]
+fn describes_exchange(name: &str) -> bool {
+    matches!(
+        name,
+        "age" | "content-length" | "expires" | "last-modified" | "server-timing" | "traceparent"
+        | "traceresponse" | "via" | "x-amz-id-2" | "x-correlation-id" | "x-runtime" | "x-served-by"
+        | "x-timer"
+    ) || incidental::describes_call(name)
+        || ["-request-id", "-time", "-ms"].iter().any(|suffix| name.ends_with(suffix))
+        || ["ratelimit", "rate-limit", "x-cache"].iter().any(|part| name.contains(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_repeats_only_with_its_status_body_and_lasting_headers() {
+        let response = |rest: &str| {
+            let text = format!("GET /a HTTP/1.1\r\n\r\nHTTP/1.1 {rest}");
+            StoredResponse::decode(&text.into()).unwrap()
+        };
+        let earlier = response("200\r\nreplay-nonce: 1\r\nx-request-id: 1\r\n\r\nbody");
+        for (rest, expected) in [
+            (
+                "200\r\nreplay-nonce: 1\r\nx-request-id: 2\r\n\r\nbody",
+                true,
+            ),
+            (
+                "200\r\nreplay-nonce: 1\r\nx-ratelimit-used: 2\r\n\r\nbody",
+                true,
+            ),
+            ("200\r\nreplay-nonce: 2\r\n\r\nbody", false),
+            ("200\r\n\r\nbody", false),
+            ("200\r\nreplay-nonce: 1\r\nlocation: /7\r\n\r\nbody", false),
+            ("200\r\nreplay-nonce: 1\r\n\r\nother", false),
+            ("203\r\nreplay-nonce: 1\r\n\r\nbody", false),
+        ] {
+            assert_eq!(response(rest).repeats(&earlier), expected, "{rest}");
+        }
     }
 }

@@ -30,7 +30,6 @@ const OPAQUE_WORDS: [&str; 3] = ["cursor", "meta", "token"];
 
 impl Http {
     /// Points the URLs below the base in paging headers at the caller's `scheme://host`.
-    #[doc(hidden)]
     pub fn localize_paging(&self, headers: &mut HeaderMap, origin: impl Fn() -> String) {
         let credentials = &self.credentials;
         let map = |url: &str| {

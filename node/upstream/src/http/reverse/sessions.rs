@@ -1,7 +1,7 @@
 //! Recognizes the request headers that hold a session or another secret, although their names do not end
 //! like a credential's.
 //!
-//! Under version 2, a proxy treats them as it treats a cookie. A wrong match costs no answer: the caller gets
+//! A proxy treats them as it treats a cookie. A wrong match costs no answer: the caller gets
 //! a cache of its own, and the origin still gets the header and the upstream's credential.
 
 use super::{credentials::is_exempt, incidental::is_incidental};
