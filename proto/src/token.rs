@@ -4,8 +4,7 @@
 //! A token is also a watch position. That differs from the session's revision in shards that the
 //! operation did not touch, where a read returned older entries than the shard's newest, and where
 //! writes were applied during a read. The differences are encoded as *watch hints*: pairs with shard
-//! numbers that no cluster has. Clients and nodes that predate them pass them on, and they stay valid
-//! when merged by maximum.
+//! numbers that no cluster has. They stay valid when merged by maximum, so a client need not know them.
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
@@ -32,8 +31,6 @@ const REWIND_FROM: u32 = HINTS + 4 * Token::SHARDS_MAX;
 const LAG_BITS: u32 = 20;
 /// Stands for this lag or any larger one. The watch then starts at the required revision.
 const LAG_MAX: Revision = (1 << LAG_BITS) - 1;
-/// The encoded pair (4095, 1), which sorts last. Only older clients keep it and send it back.
-const NEAR_CACHE_MARK: [u8; 3] = [0xff, 0x1f, 0x01];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Token {
@@ -253,37 +250,6 @@ impl Token {
         self.encode_with(&self.hints[..needed])
     }
 
-    /// Encodes a watch's position, which has no hints of its own.
-    pub fn encode_for_watch(&self) -> Bytes {
-        self.encode_with(self.repeated_start().as_slice())
-    }
-
-    /// Repeats the position of a single shard as a read's hint. Older clients take hints for shards,
-    /// so a watch's token would otherwise never cover a read's.
-    fn repeated_start(&self) -> Option<(u32, Revision)> {
-        match self.seen[..] {
-            [(shard, seen)] if shard < Self::SHARDS_MAX => Some((SKIP_TO + shard, seen)),
-            _ => None,
-        }
-    }
-
-    /// Encodes a watch's position so that near caches that predate watch hints keep working. They wait
-    /// until the position reaches every pair of a scan's token, so it repeats each revision as a rewind.
-    /// They also need a Get's token to have one pair, so it has a mark that their Gets carry back.
-    pub fn encode_for_near_cache(&self) -> Bytes {
-        let pairs = |base: u32| self.seen().map(move |(shard, seen)| (base + shard, seen));
-        let rewinds = pairs(REWIND_TO).chain(pairs(REWIND_FROM));
-        let hints: Vec<_> = self.repeated_start().into_iter().chain(rewinds).collect();
-        [&self.encode_with(&hints)[..], &NEAR_CACHE_MARK[..]]
-            .concat()
-            .into()
-    }
-
-    /// Returns whether an encoded token has the mark of [`Self::encode_for_near_cache`].
-    pub fn is_from_older_near_cache(encoded: &[u8]) -> bool {
-        encoded.ends_with(&NEAR_CACHE_MARK)
-    }
-
     fn encode_with(&self, hints: &[(u32, Revision)]) -> Bytes {
         let seen = self
             .seen
@@ -454,23 +420,17 @@ mod tests {
         }
     }
 
+    /// Programs have stored these tokens of watches.
     #[test]
-    fn watch_position_has_every_pair_of_a_read() {
-        let position = read_token(100, 100);
-        let encoded = position.encode_for_watch();
-        assert_eq!(encoded[..], *b"\x01\x01\x00\x64\x80\x16\x64");
-        assert!(position.encode_for_near_cache().starts_with(&encoded));
-        assert_eq!(Token::decode(&encoded), Ok(Some(position)));
-    }
-
-    #[test]
-    fn decoding_drops_legacy_near_cache_hints() {
+    fn decoding_drops_padding() {
         let mut position = Token::new(1);
-        position.see(0, 8);
-        let encoded = position.encode_for_near_cache();
-        assert!(Token::is_from_older_near_cache(&encoded));
-        assert!(!Token::is_from_older_near_cache(&position.encode()));
-        assert_eq!(Token::decode(&encoded), Ok(Some(position)));
+        position.see(0, 100);
+        let repeated_start = b"\x01\x01\x00\x64\x80\x16\x64";
+        let rewinds_and_mark = b"\x80\x1a\x64\x80\x1c\x64\xff\x1f\x01";
+        for padding in [&[][..], rewinds_and_mark] {
+            let encoded = [&repeated_start[..], padding].concat();
+            assert_eq!(Token::decode(&encoded), Ok(Some(position.clone())));
+        }
     }
 
     #[test]

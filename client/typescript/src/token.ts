@@ -3,7 +3,7 @@
 import { hasReason } from "./errors";
 
 const FORMAT = 1;
-/** Marks the token of a near cache, and must not spread to a session. */
+/** Ends some stored tokens of watches, and must not spread to a session. */
 const NEAR_CACHE_MARK = 4095n;
 /** Nodes refuse a token with a higher number in a pair, which would fail all reads of the session. */
 const NUMBER_MAX = 4095n;

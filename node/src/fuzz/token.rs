@@ -46,9 +46,7 @@ pub fn token(input: &[u8]) -> bool {
 
 fn check_encodings(token: &Token) {
     assert_eq!(Token::decode(&token.encode()), Ok(Some(token.clone())));
-    for encoded in [token.encode_for_read(), token.encode_for_watch()] {
-        let decoded = Token::decode(&encoded).ok().flatten();
-        let decoded = decoded.expect("an encoded token decodes");
-        assert!(decoded.epoch() == token.epoch() && decoded.seen().eq(token.seen()));
-    }
+    let decoded = Token::decode(&token.encode_for_read()).ok().flatten();
+    let decoded = decoded.expect("an encoded token decodes");
+    assert!(decoded.epoch() == token.epoch() && decoded.seen().eq(token.seen()));
 }

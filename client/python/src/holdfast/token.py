@@ -14,7 +14,7 @@ _FORMAT = 1
 _SHARDS_MAX = 4096
 #: Pairs from this number on are not shards: they tell a node where a watch starts.
 _HINTS = 2560
-#: A pair that only older near caches send back.
+#: Ends some stored tokens of watches, and must not spread to a session.
 _NEAR_CACHE_MARK = 4095
 
 

@@ -1,13 +1,12 @@
 //! A watch from the token of a read or write continues exactly where that operation left off.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use futures::future::try_join_all;
 use holdfast_client::{Client, Consistency, Revision, Scope, Token};
 use holdfast_proto::v1::{self, cache_service_client::CacheServiceClient};
-use prost::encoding::decode_varint;
 
 use super::{next, summaries};
 use crate::in_process;
@@ -186,46 +185,5 @@ async fn change_during_a_read_is_in_the_response_or_the_watch() -> anyhow::Resul
     )
     .await?;
     writes.abort();
-    cluster.stop().await
-}
-
-/// Decodes a token as released clients do, which take every pair for a shard.
-fn pairs(token: &[u8]) -> anyhow::Result<BTreeMap<u64, u64>> {
-    let mut rest = token.strip_prefix(&[1]).context("format 1")?;
-    let _epoch = decode_varint(&mut rest)?;
-    let mut pairs = BTreeMap::new();
-    while !rest.is_empty() {
-        let shard = decode_varint(&mut rest)?;
-        ensure!(shard < 4096 && pairs.insert(shard, decode_varint(&mut rest)?).is_none());
-    }
-    Ok(pairs)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn released_near_cache_can_tell_the_shard_of_a_get() -> anyhow::Result<()> {
-    let cluster = in_process().nodes(1, 1).shards(4).start().await?;
-    write_keys(&cluster.client(0), "old").await?;
-    let mut grpc = CacheServiceClient::new(cluster.channel(0));
-    let request = v1::WatchRequest {
-        target: Some(v1::watch_request::Target::All(true)),
-        progress_interval: Some(Duration::from_millis(500).try_into()?),
-        ..Default::default()
-    };
-    let mut watch = grpc.watch(request).await?.into_inner();
-    let position = watch.message().await?.context("no message")?.token;
-    ensure!(pairs(&position)?.len() >= 4);
-    for only_if_cached in [false, true] {
-        let request = v1::GetRequest {
-            key: "old/10".into(),
-            token: position.clone(),
-            only_if_cached,
-            ..Default::default()
-        };
-        assert_eq!(
-            pairs(&grpc.get(request).await?.into_inner().token)?.len(),
-            1
-        );
-    }
-    drop(watch);
     cluster.stop().await
 }
