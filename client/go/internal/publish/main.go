@@ -1,7 +1,6 @@
 // Command publish turns a packed copy of the module `holdfast` into the one that is published under a real path.
-// It also adds the nested module `alias`, which stands in for `holdfast` and forwards to the published module.
 //
-// Usage: publish DIRECTORY PATH VERSION
+// Usage: publish DIRECTORY PATH
 package main
 
 import (
@@ -26,25 +25,17 @@ var packages = []string{"", "/v1"}
 
 func main() {
 	log.SetFlags(0)
-	if len(os.Args) != 4 {
-		log.Fatal("Usage: publish DIRECTORY PATH VERSION")
+	if len(os.Args) != 3 {
+		log.Fatal("Usage: publish DIRECTORY PATH")
 	}
-	if err := publish(os.Args[1], os.Args[2], os.Args[3]); err != nil {
+	if err := publish(os.Args[1], os.Args[2]); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func publish(directory, path, version string) error {
+func publish(directory, path string) error {
 	for _, subdirectory := range packages {
-		files, err := moveImports(directory+subdirectory, path)
-		if err != nil {
-			return err
-		}
-		source, err := aliasPackage(files, path+subdirectory)
-		if err != nil {
-			return err
-		}
-		if err := write(directory+"/alias"+subdirectory+"/alias.go", source); err != nil {
+		if err := moveImports(directory+subdirectory, path); err != nil {
 			return err
 		}
 	}
@@ -57,28 +48,23 @@ func publish(directory, path, version string) error {
 	if !found {
 		return fmt.Errorf("%s/go.mod does not start with %q", directory, "module "+localPath)
 	}
-	if err := write(directory+"/go.mod", fmt.Appendf(nil, "module %s\n%s", path, requirements)); err != nil {
-		return err
-	}
-	alias := fmt.Appendf(nil, "module %s/alias\n%s\nrequire %s %s\n", path, requirements, path, version)
-	return write(directory+"/alias/go.mod", alias)
+	return write(directory+"/go.mod", fmt.Appendf(nil, "module %s\n%s", path, requirements))
 }
 
-// moveImports makes the files of a package import their own module by the given path, and returns them.
-func moveImports(directory, path string) ([]*ast.File, error) {
+// moveImports makes the files of a package import their own module by the given path.
+func moveImports(directory, path string) error {
 	names, err := filepath.Glob(directory + "/*.go")
 	if err != nil {
-		return nil, err
+		return err
 	}
 	if len(names) == 0 {
-		return nil, fmt.Errorf("%s has no Go files", directory)
+		return fmt.Errorf("%s has no Go files", directory)
 	}
-	var files []*ast.File
 	for _, name := range names {
 		positions := token.NewFileSet()
 		file, err := parser.ParseFile(positions, name, nil, parser.ParseComments)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		for _, spec := range file.Imports {
 			if old := importPath(spec); old == localPath || strings.HasPrefix(old, localPath+"/") {
@@ -87,14 +73,13 @@ func moveImports(directory, path string) ([]*ast.File, error) {
 		}
 		var source bytes.Buffer
 		if err := format.Node(&source, positions, file); err != nil {
-			return nil, err
+			return err
 		}
 		if err := write(name, source.Bytes()); err != nil {
-			return nil, err
+			return err
 		}
-		files = append(files, file)
 	}
-	return files, nil
+	return nil
 }
 
 func importPath(spec *ast.ImportSpec) string {

@@ -27,28 +27,6 @@ import (
 func main() { fmt.Println("v"+holdfast.Version, pb.State_STATE_FRESH) }
 `
 
-// mixing compiles only if both paths have the same types.
-const mixing = `package main
-
-import (
-	"holdfast"
-	pb "holdfast/v1"
-
-	published "MODULE"
-	publishedpb "MODULE/v1"
-)
-
-var _ *published.Client = new(holdfast.Client)
-var _ published.Loaded[int] = holdfast.Found(1)
-var _ *publishedpb.GetRequest = new(pb.GetRequest)
-
-func init() {
-	if holdfast.ErrNotFound != published.ErrNotFound || pb.File_holdfast_v1_cache_proto == nil {
-		panic("the variables differ")
-	}
-}
-`
-
 // The test pushes the module to a local repository, from which the go command fetches it as it would from GitHub.
 // Run it with `.ci/client-go test-published`.
 func TestPublishedModule(t *testing.T) {
@@ -59,11 +37,10 @@ func TestPublishedModule(t *testing.T) {
 
 	readme := world.run(t, world.remote, "git show client/go/"+version+":client/go/README.md")
 	commands := regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(readme, -1)
-	if len(commands) != 2 || strings.Contains(readme, "\t\"holdfast\"\n") {
-		t.Fatalf("want commands that install and that add the alias, and examples with the published path:\n%s", readme)
+	if len(commands) != 1 || strings.Contains(readme, "\t\"holdfast\"\n") {
+		t.Fatalf("want one command that installs, and examples with the published path:\n%s", readme)
 	}
 	install := commands[0][1]
-	useAlias := commands[1][1]
 
 	t.Run("a new program needs no replacement", func(t *testing.T) {
 		module := world.newModule(t, published)
@@ -75,23 +52,10 @@ func TestPublishedModule(t *testing.T) {
 		contains(t, world.run(t, module, "go mod edit -replace holdfast=$CHECKOUT/client/go; go mod tidy; go run ."), want)
 	})
 
-	t.Run("a program keeps working with the tarball, and mixes both paths with the alias", func(t *testing.T) {
+	t.Run("a program keeps working with the tarball", func(t *testing.T) {
 		module := world.newModule(t, localPath)
 		unpack := `tar -xzf "$HOLDFAST_GO_ARCHIVE"; go mod edit -replace holdfast=./holdfast-go; go mod tidy; go run .`
 		contains(t, world.run(t, module, unpack), want)
-
-		create(t, module+"/both.go", "package main\n\nimport _ \""+published+"\"\n")
-		contains(t, world.run(t, module, install+"! go run ."), "is already registered")
-
-		create(t, module+"/both.go", strings.ReplaceAll(mixing, "MODULE", published))
-		contains(t, world.run(t, module, useAlias+"go run ."), want)
-	})
-
-	t.Run("the client's own tests work through the alias", func(t *testing.T) {
-		module := world.newModule(t, localPath)
-		// All must compile. Those of JSON call the generic functions, which are the only code in the alias.
-		script := "rm main.go\ngrep -lZx 'package holdfast_test' \"$CHECKOUT\"/client/go/*_test.go | xargs -0 cp -t .\n"
-		contains(t, world.run(t, module, script+useAlias+"go test -v -run JSON ."), "--- PASS: TestJSONValueRoundTrips")
 	})
 
 	t.Run("a version is pushed again only with the same content", func(t *testing.T) {
