@@ -106,22 +106,6 @@ def test_scripted_cross_slot_has_its_own_type(connect: Any) -> None:
         client.atomic_get(["a", "b"])
 
 
-def test_scripted_node_without_the_service_asks_for_an_upgrade(connect: Any) -> None:
-    class OldNode(Node):
-        def service(self, details: grpc.HandlerCallDetails) -> None:
-            return None
-
-    with OldNode([]) as node, connect(node.address) as client:
-        for call in (
-            lambda: client.incr("k"),
-            lambda: client.txn(then=[TxnOp.delete("k")]),
-            lambda: client.atomic_get("k"),
-        ):
-            with pytest.raises(holdfast.NotBuilt, match="upgrade every member") as raised:
-                call()
-            assert raised.value.applied is Applied.NO
-
-
 def test_scripted_node_gets_no_invalid_request(connect: Any) -> None:
     with Node([txn_pb2.TxnResponse()]) as node, connect(node.address) as client:
         with pytest.raises(holdfast.TooLarge):

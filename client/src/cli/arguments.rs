@@ -15,8 +15,8 @@ use super::{
     failure::Failure,
     import::ImportCommand,
     keys::{
-        ChangeArguments, DeleteArguments, GetArguments, InspectArguments, RefreshArguments,
-        ScanArguments, SetArguments, TouchArguments, WatchArguments,
+        ChangeArguments, GetArguments, InspectArguments, RefreshArguments, ScanArguments,
+        SetArguments, TouchArguments, WatchArguments,
     },
     lease::LeaseCommand,
     output::OutputFormat,
@@ -87,8 +87,8 @@ pub(super) enum Command {
     AtomicGet(AtomicGetArguments),
     /// Delete a key, or all keys with a prefix or tag
     #[command(visible_alias = "delete")]
-    Del(DeleteArguments),
-    /// Mark keys as stale. They are still served, and are refreshed from their upstream
+    Del(ChangeArguments),
+    /// Mark keys as stale. They are fetched again, and remain the fallback for an outage
     Invalidate(ChangeArguments),
     /// Refetch stored keys from their upstream now, even if they are fresh
     Refresh(RefreshArguments),

@@ -120,7 +120,7 @@ async fn write(mut entries: ScanStream, to: &mut dyn Write) -> Result<u64, Failu
 }
 
 fn line(scanned: &Scanned) -> Result<LineJson<'_>, Error> {
-    let unknown = "the scan returned no entry metadata; upgrade the node to export from it";
+    let unknown = "the scan returned no entry metadata";
     let entry = scanned.entry.as_ref();
     let entry = entry.ok_or_else(|| Error::malformed(unknown, false))?;
     let value = scanned.answer.value.as_deref().unwrap_or_default();

@@ -245,9 +245,7 @@ impl Replacement {
             nodes.find(|node| node.name == name && Some(node.id) != removed_id)
         };
         let (old, new) = (find(&self.old), find(&self.new));
-        // Nodes of earlier versions do not report removed members.
-        let was_member =
-            removed_id.is_some() || status.removed.contains(&self.old) || status.expect == 0;
+        let was_member = removed_id.is_some() || status.removed.contains(&self.old);
         if old.is_none() && !was_member {
             return Step::Refuse(format!(
                 "`{}` is not a member and was not removed recently; see `holdfast member list`",

@@ -185,10 +185,7 @@ async fn lifetimes(client: &Client, upstream: &Upstream) -> Result<Vec<LifetimeS
     if upstream.proxies.is_empty() {
         return Ok(Vec::new());
     }
-    let mut suggestions = match client.upstreams().suggest_lifetimes().await {
-        Err(Error::NotBuilt { .. }) => Vec::new(),
-        suggested => suggested?,
-    };
+    let mut suggestions = client.upstreams().suggest_lifetimes().await?;
     suggestions.retain(|suggestion| suggestion.upstream == upstream.name);
     Ok(suggestions)
 }

@@ -33,13 +33,13 @@ pub struct ClusterStatus {
     pub leader: Option<String>,
     pub nodes: Vec<NodeStatus>,
     pub per_shard: Vec<ShardStatus>,
-    /// The configured number of voters, or 0 if the node is too old to report it.
+    /// The configured number of voters.
     pub expect: u32,
     /// The names of recently removed members, oldest first.
     pub removed: Vec<String>,
     /// `None` unless placement was enabled.
     pub placement: Option<PlacementStatus>,
-    /// The cluster's feature level, or 0 if the node is too old to report it.
+    /// The cluster's feature level.
     pub feature_level: u32,
 }
 
@@ -195,10 +195,7 @@ impl<'a> Cluster<'a> {
             name: name.to_owned(),
             id: None,
         };
-        let send = |wire, request| async move {
-            let removed = placement::stub(wire).force_remove(request).await;
-            removed.map_err(placement::explain_missing_service)
-        };
+        let send = |wire, request| async move { placement::stub(wire).force_remove(request).await };
         self.client.admin(CallKind::Write, request, send).await?;
         Ok(())
     }

@@ -136,8 +136,7 @@ impl<'a> SetPlacement<'a> {
     }
 
     /// Records the change and returns its plan. The moves follow in the background, and
-    /// [`Cluster::status`](crate::Cluster::status) shows them. Fails with [`Error::NotBuilt`] if the
-    /// node's release has no placement.
+    /// [`Cluster::status`](crate::Cluster::status) shows them.
     pub async fn apply(self) -> Result<PlacementPlan, Error> {
         self.send(CallKind::IdempotentWrite).await
     }
@@ -154,26 +153,13 @@ impl<'a> SetPlacement<'a> {
             paused: self.paused,
             dry_run: !kind.is_mutation(),
         };
-        let send = |wire, request| async move {
-            let planned = stub(wire).set_placement(request).await;
-            planned.map_err(explain_missing_service)
-        };
+        let send = |wire, request| async move { stub(wire).set_placement(request).await };
         Ok(self.client.admin(kind, request, send).await?.into())
     }
 }
 
 pub(super) fn stub(wire: Connection) -> PlacementServiceClient<Channel> {
     PlacementServiceClient::new(wire.channel()).max_decoding_message_size(CLIENT_MESSAGE_BYTES_MAX)
-}
-
-/// Adds a message to the bare status with which a server refuses a service that it does not know.
-pub(super) fn explain_missing_service(status: tonic::Status) -> tonic::Status {
-    if status.code() != tonic::Code::Unimplemented || !status.details().is_empty() {
-        return status;
-    }
-    tonic::Status::unimplemented(
-        "the node's release does not support placement; upgrade all nodes first",
-    )
 }
 
 impl From<v1::SetPlacementResponse> for PlacementPlan {

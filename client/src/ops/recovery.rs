@@ -16,7 +16,7 @@ use holdfast_proto::{
 };
 use parking_lot::Mutex;
 
-use super::placement::{explain_missing_service, stub};
+use super::placement::stub;
 use crate::{Client, Error, transport::retry::CallKind, types::answer::non_empty};
 
 /// The pause before a request waits again for a recovery that continues.
@@ -184,10 +184,7 @@ impl<'a> RecoverShards<'a> {
             image: self.snapshot.as_ref().map(SnapshotFile::describe),
             allows_empty: self.allows_empty,
         };
-        let send = |wire, request| async move {
-            let planned = stub(wire).plan_recovery(request).await;
-            planned.map_err(explain_missing_service)
-        };
+        let send = |wire, request| async move { stub(wire).plan_recovery(request).await };
         let response = self.client.admin(CallKind::Read, request, send).await?;
         let mut plan = RecoveryPlan {
             shards: Vec::new(),

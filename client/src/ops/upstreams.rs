@@ -69,9 +69,8 @@ pub struct Upstream {
     pub state: UpstreamState,
     /// The last failure of a node whose calls mostly fail, unless it concerns only its key.
     pub ongoing_failure: Option<LastError>,
-    /// The HTTP proxies in front of the upstream. Older nodes do not send them.
+    /// The HTTP proxies in front of the upstream.
     pub proxies: Vec<ProxyProtection>,
-    /// Older nodes do not send it.
     pub usage: Option<UpstreamUsage>,
     /// Up to 10 of the most read keys, the hottest first. Omits those that this client may not read,
     /// and those under `redact_keys`.
@@ -198,7 +197,7 @@ pub struct UpstreamAtNode {
     pub usual_fetch: Option<Duration>,
     pub last_success: Option<SystemTime>,
     pub last_failure: Option<LastError>,
-    /// Explains `last_failure` to an operator. Older nodes do not send it.
+    /// Explains `last_failure` to an operator.
     pub last_failure_cause: Option<String>,
 }
 
@@ -247,7 +246,7 @@ impl<'a> Upstreams<'a> {
     }
 
     /// Lists the proxied endpoints that are fetched for every read, although their responses rarely change.
-    /// Omits those that this client may not read. Fails with [`Error::NotBuilt`] on release 0.1.3 or earlier.
+    /// Omits those that this client may not read.
     pub async fn suggest_lifetimes(self) -> Result<Vec<LifetimeSuggestion>, Error> {
         let send = |wire: Connection, request| async move {
             let mut advice = v1::advice_service_client::AdviceServiceClient::new(wire.channel());

@@ -7,7 +7,7 @@
 //! stay on one stream, because the node commits the writes of a message together.
 //!
 //! The first calls on a connection are unary RPCs, as are all calls until the node has responded to
-//! an empty message. An older node or a buffering proxy therefore delays no call. Each call is sent
+//! an empty message. A buffering proxy therefore delays no call. Each call is sent
 //! once, batched or unary, and never waits on a stream that has ended. Callers handle retries.
 
 use std::{

@@ -201,7 +201,7 @@ pub struct Inspection {
     pub tombstone_revision: Option<Revision>,
     /// The matching policy, if any.
     pub policy: Option<MatchedPolicy>,
-    /// `None` if the key has no upstream. Older nodes do not send it.
+    /// `None` if the key has no upstream.
     pub forecast: Option<RefreshForecast>,
 }
 

@@ -21,8 +21,6 @@ _SLOW_LINK_RATE = 16_000
 class Method:
     path: str
     parse: Callable[[bytes], Any]
-    #: Whether nodes of earlier releases lack the method.
-    needs_upgrade: bool = False
 
 
 def serialize(request: Message) -> bytes:
@@ -56,7 +54,7 @@ def _method(name: str, response: type[Message]) -> Method:
 
 def _txn_method(name: str, response: type[Message]) -> Method:
     service = txn_pb2.DESCRIPTOR.services_by_name["TxnService"].full_name
-    return Method(f"/{service}/{name}", response.FromString, needs_upgrade=True)
+    return Method(f"/{service}/{name}", response.FromString)
 
 
 GET = _method("Get", v1.GetResponse)

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Callable, Protocol
 
-import grpc
 from google.protobuf.message import Message
 
 from . import status
@@ -172,12 +171,7 @@ class Handle:
 
         async def send(attempt: Attempt) -> Any:
             node = attempt.node
-            try:
-                answer, headers = await shared.waiting.call(node, method, request, attempt)
-            except grpc.RpcError as ended:
-                if method.needs_upgrade and ended.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    raise status.outdated(node.address) from None
-                raise
+            answer, headers = await shared.waiting.call(node, method, request, attempt)
             if leaders := status.shard_leaders_of(headers):
                 shared.routes.learn_shard_leaders(leaders)
             if leader := status.leader_of(headers):

@@ -144,12 +144,6 @@ def unreachable(address: str, why: str) -> errors.Connect:
     return errors.Connect(f"cannot connect to {address}: {why}", code=grpc.StatusCode.UNAVAILABLE, reason="CONNECT")
 
 
-def outdated(address: str) -> errors.NotBuilt:
-    """A node lacks TxnService, so it cannot have applied the request."""
-    message = f"{address} does not support transactions, counters or atomic reads; upgrade every member first"
-    return errors.NotBuilt(message, code=grpc.StatusCode.UNIMPLEMENTED, reason="NOT_BUILT")
-
-
 def watch_ended(why: str) -> errors.Unavailable:
     """A watch goes on elsewhere."""
     return errors.Unavailable(why, code=grpc.StatusCode.UNAVAILABLE, reason="CONNECTION")

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use holdfast_proto::{Token, limits::BATCH_KEYS_MAX, v1};
 
-use super::explain_unimplemented;
 use crate::{
     Answer, Client, Error, Replica,
     ops::{
@@ -68,8 +67,7 @@ impl AtomicGet {
         let key = client.shared.routes.common_key(&request.keys);
         let response =
             client.read_unary(key, options.timeout, &request, |wire, request| async move {
-                let response = stub::txn(wire.channel()).atomic_get(request).await;
-                response.map_err(explain_unimplemented)
+                stub::txn(wire.channel()).atomic_get(request).await
             });
         let response = Box::pin(response).await;
         let response = client.reset_session_if_rejected(sent, response)?;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_proto::{Revision, Token, v1};
 
-use super::explain_unimplemented;
 use crate::{
     Client, Error, Replica,
     ops::{
@@ -73,10 +72,7 @@ impl Incr {
         let key = Some(&self.request.key[..]);
         let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             let request = timed(self.request.clone(), left);
-            async move {
-                let response = stub::txn(wire.channel()).incr(request).await;
-                response.map_err(explain_unimplemented)
-            }
+            async move { stub::txn(wire.channel()).incr(request).await }
         });
         let response = Box::pin(response).await?;
         let token = answer::token(&response.token, true)?;

@@ -6,16 +6,13 @@ pub(crate) mod incr;
 pub(crate) mod items;
 pub(crate) mod outcome;
 
-use std::{collections::HashMap, time::Duration};
+use std::time::Duration;
 
 use holdfast_proto::{
     limits::TXN_BYTES_MAX,
-    reason,
     v1::{self, txn_op::Op},
 };
 use prost::Message as _;
-use tonic::{Code, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
 
 use crate::{
     Client, Error, TxnCompare, TxnOp, TxnOutcome,
@@ -99,10 +96,7 @@ impl Txn {
         let key = first_key(&request);
         let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
             let request = timed(request.clone(), left);
-            async move {
-                let response = stub::txn(wire.channel()).txn(request).await;
-                response.map_err(explain_unimplemented)
-            }
+            async move { stub::txn(wire.channel()).txn(request).await }
         });
         Box::pin(response).await
     }
@@ -145,20 +139,6 @@ fn key_of(op: &Op) -> &[u8] {
     }
 }
 
-/// Replaces the bare `UNIMPLEMENTED` of a node without TxnService, which cannot have applied the
-/// request, with an error that says so.
-fn explain_unimplemented(status: Status) -> Status {
-    if status.code() != Code::Unimplemented || status.get_details_error_info().is_some() {
-        return status;
-    }
-    let applied = HashMap::from([(reason::APPLIED.to_owned(), reason::APPLIED_NO.to_owned())]);
-    Status::with_error_details(
-        Code::Unimplemented,
-        "the node does not support transactions, counters or atomic reads; upgrade every member first",
-        ErrorDetails::with_error_info(reason::NOT_BUILT, reason::DOMAIN, applied),
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -166,21 +146,6 @@ mod tests {
         Applied,
         test_support::{MockNode, client},
     };
-
-    #[tokio::test]
-    async fn node_without_the_service_asks_for_an_upgrade() {
-        let node = MockNode::start([]).await;
-        let client = client(&[&node]);
-        for error in [
-            client.incr("k").await.unwrap_err(),
-            client.txn().then(TxnOp::delete("k")).await.unwrap_err(),
-            client.atomic_get(["k"]).await.unwrap_err(),
-        ] {
-            assert!(matches!(error, Error::NotBuilt { .. }), "{error:?}");
-            assert!(error.to_string().contains("upgrade"), "{error}");
-            assert_eq!(error.applied(), Applied::No);
-        }
-    }
 
     #[tokio::test]
     async fn oversized_transaction_is_not_sent() {

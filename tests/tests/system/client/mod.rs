@@ -5,6 +5,5 @@ pub(crate) mod first_attempt;
 pub(crate) mod library;
 pub(crate) mod near_cache;
 pub(crate) mod python;
-pub(crate) mod released_api;
 pub(crate) mod routing;
 pub(crate) mod txn;
