@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Callable, Union
 
+from .script import module_name
 from .value import Bytes, as_bytes, as_tuple
 
 #: A text with the function's parameters in braces, as of `str.format`; or a function of the same arguments.
@@ -31,7 +32,7 @@ class Naming:
         is_one_of_many = name.endswith(">") or ("<locals>" in name and getattr(function, "__closure__", None))
         if key is None and is_one_of_many:
             raise TypeError(f"the function name `{name}` may not be unique: pass an explicit `key`")
-        self._name = f"{getattr(function, '__module__', None)}.{name}"
+        self._name = f"{module_name(function)}.{name}" if key is None else name
         self._key = key
         self._tags = tags if callable(tags) else as_tuple(tags)
 
