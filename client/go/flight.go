@@ -70,7 +70,7 @@ func refresh(ctx context.Context, l *loader) {
 	leave := func() { f.group.leave(c) }
 	defer leave()
 	defer context.AfterFunc(l.client.tasks.closing, leave)()
-	held, _, err := requestLease(f.group.ctx, l, nil)
+	held, _, err := requestLease(f.group.ctx, l, false, nil)
 	if held != nil {
 		err = f.loadAndStore(held).err
 	}
@@ -98,7 +98,8 @@ func (f *flight) obtain(err error) outcome {
 		asked := time.Now()
 		var held *lease
 		var response *pb.GetResponse
-		if held, response, err = requestLease(ctx, f.loader, hurried); isUnserved(err) {
+		nodeWaits := isTooOld(f.fallback)
+		if held, response, err = requestLease(ctx, f.loader, nodeWaits, hurried); isUnserved(err) {
 			break
 		} else if err != nil {
 			return outcome{err: err, owner: f.loader, audience: ownerOnly}
@@ -111,6 +112,8 @@ func (f *flight) obtain(err error) outcome {
 		switch failure := response.Answer.GetLastError(); {
 		case held != nil:
 			return f.loadAndStore(held)
+		case isTooOld(f.fallback) && !nodeWaits:
+			continue
 		case f.fallback != nil, stored.State == Negative && f.acceptsNotFound:
 			return outcome{entry: stored, token: response.Token, owner: f.loader, audience: ownerOnly}
 		case failure != nil:
@@ -169,7 +172,7 @@ func (f *flight) await(held *lease) *loadRun {
 	f.group.begin(f.starter)
 	valid, end := context.WithTimeout(f.group.ctx, f.leaseTimeout)
 	defer end()
-	if held != nil && held.renewEvery > 0 {
+	if held != nil {
 		f.client.tasks.spawn(func() {
 			defer end()
 			held.renew(valid)

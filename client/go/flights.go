@@ -19,15 +19,19 @@ type flights struct {
 }
 
 // join adds a caller to the key's flight, or starts one. It returns nil if the client is closing, or if the caller has a
-// fallback and the key has a flight, whose load may hang.
+// fallback that it may serve and the key has a flight, whose load may hang.
 func (s *flights) join(c *caller, readErr error) *flight {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
+	isShared := true
 	switch f := s.byKey[c.key]; {
 	case f == nil:
 	case f.predates(c) && (!f.hasLease.Load() || isUnserved(readErr)):
 		// The caller cannot take this flight's outcome. With a lease it joins all the same, because it would only poll for
 		// that lease, and unrelated tags would keep a slow load from ever having a caller for long enough.
+	case isTooOld(c.fallback) && f.group.isOpen():
+		// The caller's own flight leaves the wait to the node, which limits it.
+		isShared = false
 	case c.fallback != nil && f.group.isOpen():
 		return nil
 	case f.group.join(c):
@@ -41,7 +45,9 @@ func (s *flights) join(c *caller, readErr error) *flight {
 	if s.byKey == nil {
 		s.byKey = map[string]*flight{}
 	}
-	s.byKey[c.key] = f
+	if isShared {
+		s.byKey[c.key] = f
+	}
 	return f
 }
 

@@ -18,17 +18,17 @@ const leaseRenewal = 5 * time.Second
 // lease is a lease that a loader has won. Its owner must call complete, fail or abandon.
 type lease struct {
 	*loader
-	id uint64
-	// renewEvery is 0 if the cluster has no renewals.
+	id         uint64
 	renewEvery time.Duration
 }
 
-// requestLease requests the lease without waiting for another holder, and returns it if it is won.
+// requestLease requests the lease, and returns it if it is won. With nodeWaits, the node first waits for another holder's
+// value, for as long as the key's policy allows.
 //
 // It gives up with errNoResponse once hurried is closed and the cluster has had twice its usual time, or a slow link would
 // never fill the cache. During an outage, hurried or briefWait is enough. With a nil channel, it waits for the response.
 // The request always continues, and abandons a late lease.
-func requestLease(ctx context.Context, l *loader, hurried <-chan struct{}) (*lease, *pb.GetResponse, error) {
+func requestLease(ctx context.Context, l *loader, nodeWaits bool, hurried <-chan struct{}) (*lease, *pb.GetResponse, error) {
 	client, leases := l.client, &l.client.loads.leases
 	isOutage, isProbe := leases.begin()
 	if isOutage && !isProbe {
@@ -37,7 +37,7 @@ func requestLease(ctx context.Context, l *loader, hurried <-chan struct{}) (*lea
 	replies, left := make(chan leaseReply), make(chan struct{})
 	defer close(left)
 	isSent := client.tasks.spawn(func() {
-		reply := sendLeaseRequest(ctx, l, isProbe)
+		reply := sendLeaseRequest(ctx, l, nodeWaits, isProbe)
 		select {
 		case replies <- reply:
 		case <-left:
@@ -77,7 +77,7 @@ type leaseReply struct {
 	err      error
 }
 
-func sendLeaseRequest(ctx context.Context, l *loader, isProbe bool) leaseReply {
+func sendLeaseRequest(ctx context.Context, l *loader, nodeWaits, isProbe bool) leaseReply {
 	client, leases := l.client, &l.client.loads.leases
 	ctx, cancel := client.detach(ctx)
 	defer cancel()
@@ -86,9 +86,13 @@ func sendLeaseRequest(ctx context.Context, l *loader, isProbe bool) leaseReply {
 		// Close waits for a request that may win a lease, but a probe is unlikely to.
 		defer context.AfterFunc(client.tasks.closing, cancel)()
 	}
+	onMiss := pb.FetchOnMiss_FETCH_ON_MISS_ASYNC
+	if nodeWaits {
+		onMiss = pb.FetchOnMiss_FETCH_ON_MISS_SYNC
+	}
 	start := time.Now()
 	response, err := client.get(ctx, writeCall, &pb.GetRequest{
-		Key: []byte(l.key), Token: client.session.token(), FetchOnMiss: pb.FetchOnMiss_FETCH_ON_MISS_ASYNC,
+		Key: []byte(l.key), Token: client.session.token(), FetchOnMiss: onMiss,
 		Lease: true, LeaseTimeout: durationpb.New(l.leaseTimeout), LeaseRenewal: durationpb.New(leaseRenewal),
 		AcceptNotFound: l.acceptsNotFound, RequestId: &pb.RequestId{Client: randomClientID(), Seq: 1},
 	})
@@ -96,7 +100,9 @@ func sendLeaseRequest(ctx context.Context, l *loader, isProbe bool) leaseReply {
 	switch granted := response.GetLease(); granted.GetState() {
 	case pb.LeaseState_LEASE_STATE_WON:
 		reply.held = &lease{loader: l, id: granted.Id, renewEvery: time.Duration(granted.RenewInMs) * time.Millisecond}
-		client.loads.grantTime.Store(int64(time.Since(start)))
+		if !nodeWaits {
+			client.loads.grantTime.Store(int64(time.Since(start)))
+		}
 	case pb.LeaseState_LEASE_STATE_UNAVAILABLE:
 		err = errNoResponse
 	}
@@ -150,21 +156,11 @@ func (l *lease) complete(ctx context.Context, request *pb.CompleteLeaseRequest, 
 func (l *lease) removeOldValue(ctx context.Context, reason string, result *outcome) {
 	request := expiredCompletion()
 	request.UnstorableReason = reason
-	switch response, err := l.sendCompletion(ctx, request); {
-	case err == nil:
-		if result.token = response.Token; response.Stale {
-			result.markOvertaken()
-		}
-	case reasonOf(err) != "DISK_FULL":
+	response, err := l.sendCompletion(ctx, request)
+	if err != nil {
 		l.endAfter(ctx, err, result)
-	case l.abandon(ctx, result).GetExisted():
-		// A leader before 0.1.4 refuses even the removal. No lease fences this deletion, but nobody had written the key.
-		ctx, cancel := l.client.detach(ctx)
-		defer cancel()
-		deletion := &pb.DeleteRequest{Target: &pb.DeleteRequest_Key{Key: []byte(l.key)}}
-		if response, err := write(ctx, l.client, pb.CacheServiceClient.Delete, deletion, &deletion.RequestId); err == nil {
-			result.token = response.Token
-		}
+	} else if result.token = response.Token; response.Stale {
+		result.markOvertaken()
 	}
 }
 
@@ -194,9 +190,9 @@ func (l *lease) fail(ctx context.Context, result *outcome) {
 	}
 }
 
-// abandon lets the next client load the value at once. It returns nil if the request fails.
-func (l *lease) abandon(ctx context.Context, result *outcome) *pb.AbandonLeaseResponse {
-	return l.sendAbandonment(ctx, false, result)
+// abandon lets the next client load the value at once.
+func (l *lease) abandon(ctx context.Context, result *outcome) {
+	l.sendAbandonment(ctx, false, result)
 }
 
 func (l *lease) sendCompletion(ctx context.Context, request *pb.CompleteLeaseRequest) (*pb.CompleteLeaseResponse, error) {
@@ -217,7 +213,7 @@ func (l *lease) sendAbandonment(ctx context.Context, hasFailed bool, result *out
 	return response
 }
 
-// expiredCompletion returns a request that removes the old value, also on a node that ignores NotFound.
+// expiredCompletion returns a request that removes the old value.
 func expiredCompletion() *pb.CompleteLeaseRequest {
 	return &pb.CompleteLeaseRequest{
 		ExpiresAt: timestamppb.New(time.Unix(1, 0)), StaleWhileRevalidate: durationpb.New(0), StaleIfError: durationpb.New(0),

@@ -18,16 +18,27 @@ func (o leaseTimeout) applyToLoad(l *loader) { l.leaseTimeout = time.Duration(o)
 // A later result is still stored, unless that caller's is first. The default is 1 minute, and the maximum is 5.
 func LeaseTimeout(timeout time.Duration) LoadOption { return leaseTimeout(timeout) }
 
-type foreground struct{}
+// loadMode says how a load function relates to its call.
+type loadMode int
 
-func (foreground) applyToLoad(l *loader) { l.isForeground = true }
+const (
+	// defaultMode is foregroundMode, except that a call may wait past its deadline for a load that others need.
+	defaultMode loadMode = iota
+	foregroundMode
+	backgroundMode
+)
 
-// Foreground keeps the load function from outliving the call, so that it can use a request's database transaction. The
-// function gets the call's context, with its deadline, and the call returns only after the function has.
+func (o loadMode) applyToLoad(l *loader) { l.mode = o }
+
+// Foreground makes the load function always get the call's context, even if the key is then never filled because the
+// function is slower than every deadline.
+func Foreground() LoadOption { return foregroundMode }
+
+// Background lets the load function outlive the call, so it must not use a request's database transaction. A value that
+// is due or [Stale] is returned at once, and refreshed behind the call.
 //
-// A value that is due or [Stale] is refreshed before the call returns. The old value is returned if that fails or
-// exceeds the deadline, or if another caller is loading.
-func Foreground() LoadOption { return foreground{} }
+// The function's context has the values of the call's but not its deadline, and is cancelled when no caller waits any more.
+func Background() LoadOption { return backgroundMode }
 
 // Loaded is the result of a load function. [Found] and [NotFound] create one.
 type Loaded[T any] struct {
@@ -53,10 +64,11 @@ func NotFound[T any](options ...EntryOption) Loaded[T] {
 // Load returns the key's entry, and calls load if it is missing or due for a refresh. A lease lets one client in the
 // cluster load at a time, and the callers of a client and its sessions share that load.
 //
-//   - A value that is due or [Stale] is returned at once, and load runs in the background. Unless the options or the
-//     policy say otherwise, a value is Stale for 10 minutes after its TTL.
-//   - After that it is [StaleOnError], by default for 30 days. It is returned if load fails, another caller is loading,
-//     or no lease can be granted.
+//   - A value that is due or [Stale] is refreshed by one caller, and the others get it meanwhile. Unless the options or
+//     the policy set a window, a value is Stale for 10 seconds after the call's TTL, but not after an invalidation or a
+//     TTL that load returned.
+//   - After that it is [StaleOnError], by default for 30 days. It is returned if load fails or exceeds the deadline,
+//     another caller's load has run for the policy's hard_timeout, or no lease can be granted.
 //   - Without a value, the callers wait. If load fails, they get its error. Until the key's backoff has passed, later
 //     callers get [ErrUpstream], which wraps that error in the client that ran load.
 //   - A [NotFound] result gives [ErrNotFound] and the state [Negative]. An error from load is always a failure.
@@ -64,12 +76,13 @@ func NotFound[T any](options ...EntryOption) Loaded[T] {
 //     A value that was not stored has version 0.
 //   - A result that the cluster refuses, such as one that is too large, goes to the callers and removes the old value.
 //
-// load runs at most once, on its own goroutine. Without [Foreground], it may outlive the call: its context has the values
-// of ctx but not its deadline, and is cancelled when no caller waits any more. A panic is repeated in the call that
-// passed load, if it still waits.
+// load runs at most once, on its own goroutine. Without [Background], it gets ctx, and the call returns only after load
+// has, so it can use a request's database transaction. A panic is repeated in the call that passed load, if it still waits.
 //
-// When a caller gives up, the load may be hanging, so the newest waiting caller runs its own function too, with its own
-// context. The first result is stored. The error of a function whose caller has left reaches no other caller.
+// When a caller gives up, the load may be hanging, so the newest waiting caller runs its own function, with its own
+// context. The first result is stored. The error of a function whose caller has given up reaches no other caller. If the
+// first load had run for a second, the next one is not cancelled while other callers wait, so that a function that is
+// slower than every deadline still fills the key. Its call then returns late. [Foreground] prevents that.
 //
 // A call with the context of a running load function is in [Foreground] mode. If it still returns a stale value, that
 // function's result is stored and returned as [Stale]. If it asks for the key that is being loaded, its function runs

@@ -41,9 +41,12 @@ type caller struct {
 
 func getOrLoad(ctx context.Context, l *loader, options []LoadOption) (Entry, error) {
 	c := &caller{loader: l, ctx: ctx, arrival: time.Now(), tagChanges: l.client.loads.flights.tagChanges.Load(), scope: scopeOf(ctx)}
-	l.leaseTimeout, l.isForeground = time.Minute, c.scope != nil
+	l.leaseTimeout = time.Minute
 	for _, option := range options {
 		option.applyToLoad(l)
+	}
+	if c.scope != nil {
+		l.mode = foregroundMode
 	}
 	o := c.attempt()
 	for o.err == errStartOver {
@@ -78,7 +81,7 @@ func (c *caller) attempt() outcome {
 	isDue := read.State == Stale || read.Answer.GetRefreshDue()
 	isRecursive := c.scope.isLoading(c.loader)
 	switch {
-	case c.isHit(read) && !c.isForeground:
+	case c.isHit(read) && !c.isForeground():
 		if isDue {
 			c.client.tasks.refresh(c.key, func() { refresh(c.ctx, c.loader) })
 		}
@@ -107,7 +110,7 @@ func (c *caller) attempt() outcome {
 	}
 	o := c.wait(f, pending, halfway)
 	f.group.leave(c)
-	if c.run != nil && c.isForeground {
+	if c.run != nil && c.isForeground() {
 		<-c.run.done
 	}
 	if o.err == errInterrupted {
@@ -129,7 +132,7 @@ func (c *caller) wait(f *flight, pending <-chan Result, halfway time.Time) outco
 			// This starts no refresh, because the call's function may be running, and must not run twice.
 			switch {
 			case !c.isHit(read) && read.State != StaleOnError:
-			case !c.isForeground:
+			case !c.isForeground():
 				return outcome{entry: read.Entry, err: read.Err}
 			default:
 				// Returning would cancel the function, which can abort its caller's transaction.
@@ -170,7 +173,7 @@ func (c *caller) take(f *flight, o outcome) outcome {
 		(o.entry.State != Negative || c.acceptsNotFound)
 	switch {
 	case o.owner == c.loader:
-	case c.run != nil && !(isShared && f.group.isOrphan && !c.isForeground):
+	case c.run != nil && !(isShared && f.group.isOrphan && !c.isForeground()):
 		// Cancelling a query can abort its transaction. That risk is taken only for a load that outlasted its caller,
 		// because this one may outlast its deadline too.
 		return c.awaitOwnLoad()
@@ -202,16 +205,19 @@ func (c *caller) awaitOwnLoad() outcome {
 
 // fallsBack reports whether the caller returns its fallback in place of an outcome.
 func (c *caller) fallsBack(o outcome) bool {
-	switch {
-	case c.fallback == nil || o.err == nil:
+	if c.fallback == nil || o.err == nil {
 		return false
-	case c.fallback.State == StaleOnError:
-		return o.audience != ownerOnly
-	default:
-		// Outside foreground mode, this value would have been returned at once.
-		cause := c.interruption()
-		return cause == nil || cause == context.DeadlineExceeded
 	}
+	if cause := c.interruption(); cause != nil {
+		return cause == context.DeadlineExceeded
+	}
+	// A Stale value may be served whatever went wrong.
+	return c.fallback.State != StaleOnError || o.audience != ownerOnly
+}
+
+// isTooOld reports whether an entry is returned only if no newer one can be had.
+func isTooOld(entry *Entry) bool {
+	return entry != nil && entry.State == StaleOnError
 }
 
 // interruption returns why the caller must give up, or nil.

@@ -31,6 +31,8 @@ type loadGroup struct {
 	timer     *time.Timer
 	lastStart time.Time
 	interval  time.Duration
+	// wasCutOff means that a slow load has ended with its caller.
+	wasCutOff bool
 
 	// These are final once ctx has ended. firstStart is zero before begin.
 	firstStart time.Time
@@ -120,6 +122,7 @@ func (g *loadGroup) remove(c *caller) {
 	}
 	if c.run != nil && !(c.run.isDetached && g.running[c]) {
 		// A cancelled function may return a partial value.
+		g.wasCutOff = g.wasCutOff || g.running[c] && time.Since(g.lastStart) >= suspiciousWait
 		delete(g.running, c)
 		c.run.cancel()
 	}
@@ -164,11 +167,13 @@ func (g *loadGroup) newestIdle() *caller {
 
 func (g *loadGroup) start(c *caller) {
 	isOnly := len(g.running) == 0
-	if g.interval = 0; !isOnly {
+	// Otherwise a load that is slower than every deadline would never finish.
+	isDetached := isOnly && (c.mode == backgroundMode || c.mode == defaultMode && g.wasCutOff)
+	if g.interval = 0; !isOnly || g.wasCutOff {
 		g.interval = time.Since(g.lastStart)
 	}
 	g.lastStart, g.needsLoad = time.Now(), false
-	c.run = c.startLoad(c.ctx, isOnly && !c.isForeground, func() { g.finish(c) })
+	c.run = c.startLoad(c.ctx, isDetached, func() { g.finish(c) })
 	g.running[c] = true
 }
 

@@ -24,8 +24,11 @@ type loader struct {
 	entry           pb.SetRequest
 	leaseTimeout    time.Duration
 	acceptsNotFound bool
-	isForeground    bool
+	mode            loadMode
 }
+
+// isForeground reports whether the call outlasts its load function.
+func (l *loader) isForeground() bool { return l.mode != backgroundMode }
 
 // loadRun is one run of a load function.
 type loadRun struct {
@@ -87,21 +90,21 @@ func (l *loader) describe(loaded Loaded[[]byte], isTainted bool) (Entry, *pb.Com
 	if loaded.NotFound {
 		entry = Entry{State: Negative}
 	}
-	if loaded.NotFound || isExpired {
-		request := expiredCompletion()
-		if request.Tags = set.Tags; !isExpired && !isTainted {
-			request.NotFound = &pb.LeaseNotFound{Ttl: set.Ttl}
-		}
-		return entry, request
+	if isExpired || loaded.NotFound && isTainted {
+		return entry, expiredCompletion()
 	}
+	if loaded.NotFound {
+		return entry, &pb.CompleteLeaseRequest{NotFound: &pb.LeaseNotFound{Ttl: set.Ttl}, Tags: set.Tags}
+	}
+	hasOwnLifetime := set.Ttl != nil || set.ExpiresAt != nil
 	if isTainted {
 		set.Ttl, set.ExpiresAt = durationpb.New(time.Millisecond), nil
-	} else if set.Ttl == nil && set.ExpiresAt == nil {
+	} else if !hasOwnLifetime {
 		set.Ttl, set.ExpiresAt = l.entry.Ttl, l.entry.ExpiresAt
 	}
 	return entry, &pb.CompleteLeaseRequest{
 		Value: entry.Value, Ttl: set.Ttl, ExpiresAt: set.ExpiresAt, Tags: set.Tags, ContentType: set.ContentType,
-		StaleWhileRevalidate: set.StaleWhileRevalidate, StaleIfError: set.StaleIfError,
+		StaleWhileRevalidate: set.StaleWhileRevalidate, StaleIfError: set.StaleIfError, NoDefaultStaleWindow: hasOwnLifetime,
 	}
 }
 

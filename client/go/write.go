@@ -113,7 +113,7 @@ func (c *Client) Delete(ctx context.Context, target Target) (existed bool, err e
 	return response.GetExisted(), err
 }
 
-// Invalidate marks entries as stale, so that they are refreshed, and served only within their stale windows. For a
+// Invalidate marks entries as stale. The next read waits for a new value, unless a stale window is set explicitly. For a
 // [Key], it reports whether there was a value.
 func (c *Client) Invalidate(ctx context.Context, target Target) (existed bool, err error) {
 	request := &pb.InvalidateRequest{}

@@ -166,8 +166,8 @@ impl Client {
         Delete::new(self.clone(), target)
     }
 
-    /// Marks a key as stale. It is still served within its stale windows, and is refreshed from its
-    /// upstream.
+    /// Marks a key as stale. The next read waits for a new value, unless a stale window is set
+    /// explicitly. The old value remains the fallback for an outage.
     pub fn invalidate(&self, key: impl AsRef<[u8]>) -> Invalidate {
         let target = invalidate_request::Target::Key(key_bytes(key));
         Invalidate::new(self.clone(), target)

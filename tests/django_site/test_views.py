@@ -64,13 +64,13 @@ def test_refresh_returns_its_connection_to_the_pool(client, port, view, key):
         assert get(port, "/uncached", JAPANESE)["language"] == "ja"
 
 
-@pytest.mark.parametrize("view", ["sync", "async"])
+@pytest.mark.parametrize("view", ["sync", "async", "row"])
 def test_http404_is_a_404_every_time(port, view, key):
     with ThreadPoolExecutor(4) as pool:
         assert set(pool.map(lambda _: request(port, "GET", f"/deleted/{view}/{key}")[0], range(20))) == {404}
 
 
-@pytest.mark.parametrize("view", ["sync", "async"])
+@pytest.mark.parametrize("view", ["sync", "async", "row"])
 def test_http404_removes_the_old_result(client, port, view, key):
     client.set(key, "{}", ttl=0.001, stale_while_revalidate=600, stale_if_error=600)
     assert client.get(key).value == b"{}"

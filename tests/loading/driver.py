@@ -8,8 +8,8 @@ prints `{"event": "ready", "id": 0}` once it has started, and exits at the end o
 | `call` | `client`, `key` | Starts a call. A client is created with default settings when it is first named. |
 | | `ttl_ms`, `stale_ms`, `stale_if_error_ms`, `tags` | The call's options. `stale_ms` is `stale_while_revalidate`. |
 | | `lease_timeout_ms`, `deadline_ms` | The deadline is set in the language's usual way. Threads use `timeout`. |
-| | `released` | Uses the call of release 0.1.2, whose loader returns only a value. Its `state` is not checked. |
-| | `foreground` | Sets the option of that name. |
+| | `released` | Uses `get_or_load`, whose loader returns only a value. Its `state` is not checked. |
+| | `foreground` | Turns the option of that name on or off. |
 | | `linger_ms` | A cancelled loader takes this long to end. Rust drops it instead. |
 | | `block_ms` | The loader first sleeps without yielding its thread or event loop. |
 | `finish` | `value`, `repeat`, `ttl_ms`, `tags` | The call's loader returns `value`, `repeat` times over. |
@@ -56,7 +56,7 @@ PATIENCE_SECONDS = 30.0
 _TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/holdfast-target")
 _PYTHON = [sys.executable, "-B", str(Path(__file__).with_name("drivers") / "python_client.py")]
 COMMANDS = {
-    "rust": [str(_TARGET / "release/loading-driver")],
+    "rust": [os.environ.get("HOLDFAST_LOADING_DRIVER") or str(_TARGET / "release/loading-driver")],
     "threads": [*_PYTHON, "threads"],
     "asyncio": [*_PYTHON, "asyncio"],
     "go": [str(_TARGET / "client-go/loading-driver")],

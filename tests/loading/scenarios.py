@@ -1,7 +1,6 @@
 """The contract of get-or-load (docs/dev/loading.md), as scenarios that every library must pass.
 
-Clients with different names share nothing but the cluster, like separate processes. Where `has_renewal` is false, the
-servers are those of release 0.1.2, and the scenario checks what remains.
+Clients with different names share nothing but the cluster, like separate processes.
 """
 
 import os
@@ -17,7 +16,7 @@ from scene import QUIET_SECONDS, until
 ALL = tuple(COMMANDS)
 #: A blocking Python call cannot be cancelled.
 CANCELLABLE = tuple(library for library in ALL if library != "threads")
-#: The libraries whose first load can outlive its caller.
+#: The libraries whose first load can outlive its caller, in background mode.
 DETACHING = ("rust", "go", "typescript")
 #: Longer than a lease that is not renewed.
 LAPSE_SECONDS = 8
@@ -31,18 +30,20 @@ class Scenario:
     libraries: tuple
     #: The size of a cluster of its own, or 0 for the shared one.
     nodes: int
+    #: The libraries are also tested against the previous release, which has other defaults.
+    needs_current_server: bool
 
 
 TABLE = []
 
 
-def scenario(libraries=ALL, nodes=0, **variants):
+def scenario(libraries=ALL, nodes=0, current_server=False, **variants):
     """Adds the function to the table, once for each variant, which is its second argument."""
 
     def add(function):
         runs = {f"{function.__name__}-{name}": partial(function, variant=it) for name, it in variants.items()}
         for name, run in (runs or {function.__name__: function}).items():
-            TABLE.append(Scenario(name, run, libraries, nodes))
+            TABLE.append(Scenario(name, run, libraries, nodes, current_server))
 
     return add
 
@@ -64,7 +65,7 @@ def results(calls):
 def dead_holder_costs_seconds(s, variant):
     holder = s.process()
     # The longest lease timeout outlasts the test, so only the missing renewals can admit the next caller.
-    holder.call(s.key, lease_timeout_ms=300_000 if s.has_renewal else 8000).loading()
+    holder.call(s.key, lease_timeout_ms=300_000).loading()
     time.sleep(2)
     halt(holder.process, variant)
     assert s.call().loading(s.target(15)).finish("next").result() == ("fresh", "next")
@@ -86,9 +87,7 @@ def stalled_holder_still_stores_its_value(s):
     stalled = holder.call(s.key).loading()
     halt(holder.process, signal.SIGSTOP)
     time.sleep(LAPSE_SECONDS)
-    second = s.call()
-    if s.has_renewal:
-        second.loading()
+    s.call().loading()
     holder.process.send_signal(signal.SIGCONT)
     assert stalled.finish("first").result() == ("fresh", "first")
     assert s.stored() == ("fresh", "first")
@@ -107,7 +106,7 @@ def result_after_the_lease_timeout_is_stored(s):
     slow = s.call(lease_timeout_ms=1000).loading()
     time.sleep(2.5)
     assert slow.finish("late").result() == ("fresh", "late")
-    assert s.stored() == (("fresh", "late") if s.has_renewal else ("miss", ""))
+    assert s.stored() == ("fresh", "late")
 
 
 @scenario(nodes=3, killed=signal.SIGKILL, frozen=signal.SIGSTOP)
@@ -306,8 +305,8 @@ def hung_load_of_a_patient_caller_is_replaced(s):
 
 
 @scenario(DETACHING)
-def load_outlives_its_caller_and_the_first_value_wins(s):
-    first, second = leave_to_a_waiter(s)
+def background_load_outlives_its_caller_and_the_first_value_wins(s):
+    first, second = leave_to_a_waiter(s, foreground=False)
     second.loading()
     first.finish("first")
     assert second.result() == ("fresh", "first")
@@ -316,8 +315,8 @@ def load_outlives_its_caller_and_the_first_value_wins(s):
 
 
 @scenario(CANCELLABLE, alone=False, despite_an_unrelated_tag=True)
-def slow_load_outlives_impatient_callers(s, variant):
-    first, second = leave_to_a_waiter(s, LAPSE_SECONDS)
+def slow_background_load_outlives_impatient_callers(s, variant):
+    first, second = leave_to_a_waiter(s, LAPSE_SECONDS, foreground=False)
     second.loading()
     if variant:
         s.write("tag")
@@ -332,7 +331,7 @@ def slow_load_outlives_impatient_callers(s, variant):
 
 @scenario(DETACHING)
 def error_after_its_caller_left_is_not_shared(s):
-    first, second = leave_to_a_waiter(s)
+    first, second = leave_to_a_waiter(s, foreground=False)
     second.loading()
     third = s.call()
     first.finish(error=True)
@@ -369,8 +368,7 @@ def loaders_error_is_freed_after_its_backoff(s):
         s.app.send("collect", 0)
         return s.app.wait(lambda: call.has("freed"), 0.5)
 
-    # A library assumes a minute if the node does not report the backoff.
-    until("the error is freed", is_freed, PATIENCE_SECONDS + (0 if s.reports_backoff else 60))
+    until("the error is freed", is_freed)
 
 
 @scenario()
@@ -383,11 +381,11 @@ def loaders_error_is_kept_during_a_long_backoff(s):
 # ---- Foreground mode ----
 
 
-@scenario(entry=False, released=True)
+@scenario(entry={}, released={"released": True}, explicit={"foreground": True})
 def foreground_caller_waits_for_its_refresh(s, variant):
     s.store_stale("old")
-    call = s.call(foreground=True, released=variant).loading()
-    assert results([s.call(client, foreground=True) for client in "ab"]) == {("stale", "old")}
+    call = s.call(**variant).loading()
+    assert results([s.call(client) for client in "ab"]) == {("stale", "old")}
     assert not call.has("result")
     assert call.finish("new").result()[1] == "new"
     assert s.stored() == ("fresh", "new")
@@ -396,7 +394,7 @@ def foreground_caller_waits_for_its_refresh(s, variant):
 @scenario()
 def failed_foreground_refresh_returns_the_old_value(s):
     s.store_stale("old")
-    assert s.call(foreground=True).finish(error=True).result() == ("stale", "old")
+    assert s.call().finish(error=True).result() == ("stale", "old")
 
 
 @scenario(CANCELLABLE)
@@ -411,6 +409,124 @@ def foreground_loader_ends_before_its_call(s):
     assert second.has("aborted")
     assert third.finish("third").result() == ("fresh", "third")
     assert s.stored() == ("fresh", "third")
+
+
+@scenario(CANCELLABLE)
+def loader_is_cancelled_with_its_call_by_default(s):
+    first, second = leave_to_a_waiter(s, linger_ms=500)
+    assert first.has("aborted")
+    assert second.finish("second").result() == ("fresh", "second")
+
+
+# A Rust call cannot delay its own drop.
+@scenario(("asyncio", "go", "typescript"), finishes=True, is_deserted=False)
+def cancelled_call_stays_for_a_slow_load_that_others_need(s, variant):
+    _, second = leave_to_a_waiter(s, LAPSE_SECONDS)
+    second.loading()
+    third = s.call()
+    s.keep_waiting([third])
+    second.cancel()
+    s.keep_waiting([third])
+    assert not second.has("result")
+    if variant:
+        second.finish("slow")
+        assert third.result() == ("fresh", "slow")
+    else:
+        third.cancel()
+    assert second.result() == ("cancelled", "")
+    assert second.has("aborted") != variant
+
+
+# ---- After an invalidation ----
+
+
+def load_and_invalidate(s, by_tag=False, **options):
+    s.call(ttl_ms=HOUR_MS, tags=[s.tag], **options).finish("old").result()
+    s.invalidate(**({"tag": s.tag} if by_tag else {}))
+
+
+@scenario(current_server=True, key=(False, {}), tag=(True, {}), background=(False, {"foreground": False}))
+def all_callers_get_the_new_value_after_an_invalidation(s, variant):
+    by_tag, options = variant
+    load_and_invalidate(s, by_tag)
+    calls = [call for client in "ab" for call in s.calls(3, client, **options)]
+    s.only_loader(calls).finish("new")
+    assert results(calls) == {("fresh", "new")}
+
+
+@scenario(current_server=True)
+def invalidated_value_is_the_fallback_of_all_callers(s):
+    load_and_invalidate(s)
+    calls = s.calls(2) + s.calls(2, "b")
+    s.only_loader(calls).finish(error=True)
+    assert results(calls) == {("stale_on_error", "old")}
+
+
+@scenario(current_server=True)
+def not_found_reaches_all_callers_after_an_invalidation(s):
+    load_and_invalidate(s)
+    calls = s.calls(2) + s.calls(2, "b")
+    s.only_loader(calls).finish(not_found=True, ttl_ms=10_000)
+    assert results(calls) == {("not_found", "")}
+    s.await_stored("miss")
+    assert s.call().finish(error=True).result() == ("loader", "")
+
+
+@scenario(current_server=True)
+def removed_value_is_no_fallback(s):
+    load_and_invalidate(s)
+    first = s.call().loading()
+    waiter = s.call("b")
+    s.keep_waiting([waiter])
+    first.finish("expired", ttl_ms=0)
+    assert waiter.finish(error=True).result() == ("loader", "")
+
+
+@scenario(current_server=True)
+def waiter_does_not_take_an_overtaken_value(s):
+    overtaken = s.call().loading()
+    s.invalidate()
+    holder = s.call("b").loading()
+    waiter = s.call("c")
+    s.keep_waiting([waiter], 0.5)
+    overtaken.finish("old").result()
+    s.keep_waiting([waiter], 1)
+    assert results([holder.finish("new"), waiter]) == {("fresh", "new")}
+
+
+@scenario(call=("key", {"stale_ms": 10_000}), policy=("lenient", {}))
+def explicit_window_outlasts_an_invalidation(s, variant):
+    prefix, options = variant
+    s.key = f"{prefix}/{s.key}"
+    load_and_invalidate(s, **options)
+    refresh = s.call(foreground=False, **options)
+    assert refresh.result() == ("stale", "old")
+    refresh.finish("new")
+    s.await_stored("fresh", "new")
+
+
+@scenario(current_server=True)
+def hung_refresh_soon_delays_only_its_caller(s):
+    load_and_invalidate(s)
+    hung = s.call().loading()
+    assert results([s.call("a"), s.call("b")]) == {("stale_on_error", "old")}
+    s.serve_in_turn(("stale_on_error", "old"))
+    assert not hung.has("result")
+
+
+@scenario(CANCELLABLE, nodes=1, current_server=True)
+def callers_do_not_wait_for_one_hung_refresh_after_another(s):
+    load_and_invalidate(s)
+    # Calls that each waited for seconds would miss this deadline, but a stall of the machine would not.
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    for ended in range(10):
+        hung = s.call().loading()
+        time.sleep(1.1)
+        assert s.call("b").result() == ("stale_on_error", "old")
+        hung.cancel()
+        hung.result()
+        s.await_ended_lease("abandoned", before=ended)
+    assert time.monotonic() < deadline
 
 
 # ---- Loads within a loader ----
@@ -510,14 +626,11 @@ def caller_after_an_invalidation_does_not_get_an_unstored_outcome(s, variant):
 
 @scenario()
 def result_tag_invalidated_during_the_load_counts(s):
-    call = s.call().loading()
+    call = s.call(stale_ms=HOUR_MS).loading()
     s.invalidate(tag=s.tag)
     state, value = call.finish("old", tags=[s.tag]).result()
     assert value == "old"
-    if s.has_renewal:
-        assert (state, s.stored()) == ("stale", ("stale", "old"))
-    else:
-        assert s.stored() == ("miss", "")
+    assert (state, s.stored()) == ("stale", ("stale", "old"))
 
 
 # ---- Stale values ----
@@ -526,7 +639,7 @@ def result_tag_invalidated_during_the_load_counts(s):
 @scenario()
 def stale_value_is_marked_and_refreshed_once(s):
     s.store_stale("old")
-    calls = s.calls(5) + s.calls(5, "b")
+    calls = s.calls(5, foreground=False) + s.calls(5, "b", foreground=False)
     assert results(calls) == {("stale", "old")}
     assert s.app.wait(lambda: any(call.has("loading") for call in calls))
     time.sleep(1)
@@ -547,7 +660,7 @@ def failed_load_falls_back_to_a_marked_value(s):
     assert s.call().result() == ("stale_on_error", "old")
 
 
-@scenario(tuple(library for library in ALL if library != "go"))
+@scenario()
 def caller_with_a_fallback_waits_for_the_policys_soft_timeout(s):
     s.key = f"patient/{s.key}"
     s.store("old", "ttl=1ms&stale_while_revalidate=0s&stale_if_error=1h")
@@ -558,11 +671,27 @@ def caller_with_a_fallback_waits_for_the_policys_soft_timeout(s):
     assert results([first.finish("new"), waiter]) == {("fresh", "new")}
 
 
-@scenario()
-def default_windows_serve_a_value_past_its_ttl(s):
+@scenario(current_server=True)
+def default_window_is_short(s):
     s.call(ttl_ms=1000).finish("old").result()
     s.await_stored("stale", "old")
-    assert s.call().result() == ("stale", "old")
+    s.call().loading()
+    assert s.call("b").result() == ("stale", "old")
+    s.await_stored("stale_on_error", "old")
+
+
+@scenario(
+    current_server=True,
+    default=("key", {}, "stale_on_error"),
+    of_the_call=("key", {"stale_ms": 10_000}, "stale"),
+    of_the_policy=("lenient", {}, "stale"),
+)
+def returned_lifetime_has_only_an_explicit_window(s, variant):
+    prefix, options, state = variant
+    s.key = f"{prefix}/{s.key}"
+    s.call(**options).finish("token", ttl_ms=1000).result()
+    until("the token has expired", lambda: s.stored() != ("fresh", "token"))
+    assert s.stored() == (state, "token")
 
 
 # ---- The loader's result ----
@@ -583,7 +712,7 @@ def slow_load_does_not_lengthen_a_tokens_life(s):
     time.sleep(1.5)
     assert call.finish("token", ttl_ms=1000).result()[1] == "token"
     time.sleep(0.2)
-    assert s.stored() == (("miss", "") if s.has_renewal else ("fresh", "token"))
+    assert s.stored() == ("miss", "")
 
 
 @scenario()
@@ -602,7 +731,7 @@ def expired_result_is_returned_but_not_served(s):
 )
 def unstorable_result_removes_the_old_value(s, variant):
     s.store_stale("old")
-    call = s.call()
+    call = s.call(foreground=False)
     assert call.result() == ("stale", "old")
     call.finish("x", **variant)
     s.await_stored("miss")
@@ -612,7 +741,7 @@ def unstorable_result_removes_the_old_value(s, variant):
 @scenario(of_the_options=0, of_the_result=1)
 def value_has_the_tags(s, variant):
     tags = [f"{s.tag}/option", f"{s.tag}/result"]
-    s.call(tags=tags[:1]).finish("report", tags=tags[1:]).result()
+    s.call(tags=tags[:1], stale_ms=HOUR_MS).finish("report", tags=tags[1:]).result()
     s.invalidate(tag=tags[variant])
     assert s.stored() == ("stale", "report")
 
@@ -622,9 +751,8 @@ def not_found_is_shared_and_cached_until_its_tag_changes(s):
     calls = s.calls(5)
     s.only_loader(calls).finish(not_found=True, ttl_ms=HOUR_MS, tags=[s.tag])
     assert results(calls) == {("not_found", "")}
-    assert s.stored() == ("negative" if s.has_renewal else "miss", "")
-    if s.has_renewal:
-        assert s.call("b").result() == ("not_found", "")
+    assert s.stored() == ("negative", "")
+    assert s.call("b").result() == ("not_found", "")
     s.invalidate(tag=s.tag)
     assert s.call("b").finish("created").result() == ("fresh", "created")
 
@@ -632,11 +760,10 @@ def not_found_is_shared_and_cached_until_its_tag_changes(s):
 @scenario()
 def not_found_replaces_a_stale_value_and_has_the_negative_ttl(s):
     s.store_stale("deleted")
-    call = s.call(ttl_ms=HOUR_MS)
+    call = s.call(ttl_ms=HOUR_MS, foreground=False)
     assert call.result() == ("stale", "deleted")
     call.finish(not_found=True)
-    if s.has_renewal:
-        s.await_stored("negative")
+    s.await_stored("negative")
     s.await_stored("miss")
 
 

@@ -16,8 +16,8 @@ import driver
 from driver import PATIENCE_SECONDS, Call, Driver
 from harness.holdfast import Node, cluster, under_test
 
-#: The first feature level with renewed leases and "not found".
-RENEWAL_LEVEL = 20
+#: The lowest level with all that the libraries use.
+FEATURE_LEVEL = 20
 #: How long calls get to do what they must not.
 QUIET_SECONDS = 1.5
 #: The default of every library.
@@ -30,6 +30,7 @@ CONFIG = {
         {"match": "async/*", "leases": True, "fetch_on_miss": "async"},
         {"match": "brief/*", "leases": True, "error_ttl": "3s"},
         {"match": "patient/*", "leases": True, "soft_timeout": "4s", "min_refresh_interval": "30s"},
+        {"match": "lenient/*", "leases": True, "stale_while_revalidate": "10s"},
     ],
 }
 
@@ -38,7 +39,7 @@ CONFIG = {
 def started(directory: Path, nodes: int, shards: int = 1) -> Iterator[list[Node]]:
     """Yields the nodes of a new cluster, followers first."""
     with cluster(under_test(), directory, CONFIG, nodes=nodes, shards=shards) as running:
-        until("the feature level has risen", lambda: all(_level(node) > 1 for node in running))
+        until("the feature level has risen", lambda: all(_level(node) >= FEATURE_LEVEL for node in running))
         yield sorted(running, key=lambda node: node.metric("is_leader"))
 
 
@@ -50,8 +51,6 @@ class Scene:
         self.nodes = nodes
         self.key = f"key/{uuid.uuid4()}"
         self.tag = f"tag:{uuid.uuid4()}"
-        self.has_renewal = _level(nodes[0]) >= RENEWAL_LEVEL
-        self.reports_backoff = not any(nodes[0].samples("build_info", f'"{old}"') for old in ("0.1.2", "0.1.3"))
         self._stack = stack
         self._has_speed_targets = has_speed_targets
 
@@ -114,6 +113,13 @@ class Scene:
         for number, client in enumerate(clients):
             call = self.app.call(f"key/{uuid.uuid4()}", "call", client, **options)
             assert call.loading(limit).finish("direct").result(limit) == ("fresh", "direct")
+            assert time.monotonic() < deadline, f"{number + 1} calls took over {PATIENCE_SECONDS} s"
+
+    def serve_in_turn(self, result: tuple[str, str]) -> None:
+        """Fails if one call after another waits for seconds. Like `load_in_turn`, it has one generous deadline."""
+        deadline = time.monotonic() + PATIENCE_SECONDS
+        for number, client in enumerate("ab" * 8):
+            assert self.call(client).result(self.target(1)) == result
             assert time.monotonic() < deadline, f"{number + 1} calls took over {PATIENCE_SECONDS} s"
 
     def connected_clients(self, count: int) -> list[str]:

@@ -8,11 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
-from scenarios import TABLE
+from scenarios import TABLE, Scenario
 from scene import Scene, started
 
 AT_ONCE = 10
 ROWS = {f"{scenario.name}-{library}": (scenario, library) for scenario in TABLE for library in scenario.libraries}
+
+
+def _marks(scenario: Scenario) -> list[pytest.MarkDecorator]:
+    return [pytest.mark.current_server] if scenario.needs_current_server else []
 
 
 @pytest.fixture(scope="session")
@@ -30,6 +34,6 @@ def outcomes(request, tmp_path_factory):
         pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.parametrize("row", ROWS)
+@pytest.mark.parametrize("row", [pytest.param(row, marks=_marks(it)) for row, (it, _) in ROWS.items()])
 def test_scenario(row, outcomes):
     outcomes[row].result()

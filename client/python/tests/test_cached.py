@@ -54,7 +54,7 @@ def test_without_fetch_on_miss_nobody_waits(client: holdfast.Client, key: str, s
 def test_invalidated_it_is_made_anew_once_and_served_meanwhile(
     client: holdfast.Client, key: str, source: Source
 ) -> None:
-    cached = client.cached(key=key)(source.__call__)
+    cached = client.cached(key=key, stale_while_revalidate=600)(source.__call__)
     assert not cached.invalidate().existed
     assert cached() == 1
     source.open.clear()
@@ -64,6 +64,41 @@ def test_invalidated_it_is_made_anew_once_and_served_meanwhile(
     source.open.set()
     until("the next is there", lambda: cached() == 2)
     assert source.calls == 2
+
+
+def test_next_call_waits_for_the_refresh_of_its_invalidation(client: holdfast.Client, key: str, source: Source) -> None:
+    cached = client.cached(key=key)(source.__call__)
+    assert cached() == 1
+    source.open.clear()
+    cached.invalidate()
+    until("the refresh runs", lambda: source.calls == 2)
+    # Longer than a node waits for another caller's load.
+    threading.Timer(5, source.open.set).start()
+    assert cached() == 2 and source.calls == 2
+
+
+def test_default_windows_are_independent(client: holdfast.Client, key: str, source: Source) -> None:
+    default = client.cached(ttl=60, key=key, stale_if_error=0)(source.__call__)
+    default()
+    answer = client.get(key).answer
+    assert answer.expires_in - answer.ttl == timedelta(seconds=10)
+    default.delete()
+    client.cached(ttl=60, key=key, stale_while_revalidate=0)(source.__call__)()
+    answer = client.get(key).answer
+    assert answer.expires_in - answer.ttl == timedelta(days=30)
+
+
+def test_without_fetch_on_miss_nobody_waits_after_an_invalidation(
+    client: holdfast.Client, key: str, source: Source
+) -> None:
+    cached = client.cached(fetch_on_miss=False, key=key)(source.__call__)
+    assert cached.refresh() == 1
+    source.open.clear()
+    client.invalidate(key)
+    entry = cached.load()
+    assert (entry.value, entry.state) == (1, State.STALE_ON_ERROR)
+    source.open.set()
+    until("it is refreshed", lambda: cached() == 2)
 
 
 def test_a_result_can_be_looked_at_set_refreshed_and_deleted(client: holdfast.Client, key: str, source: Source) -> None:
@@ -77,7 +112,7 @@ def test_a_result_can_be_looked_at_set_refreshed_and_deleted(client: holdfast.Cl
     assert cached.delete().existed and not cached.delete().existed
     assert cached() == 2
     client.invalidate_many(tag=key)
-    assert cached.raw_get().state is State.STALE
+    assert cached.raw_get().state is State.STALE_ON_ERROR
     assert cached.fn() == source.calls
 
 
@@ -141,7 +176,7 @@ def test_coroutine_functions_are_cached_too(cluster: Cluster, key: str) -> None:
         calls, gate = [], asyncio.Event()
         async with holdfast.aio.Client(cluster.endpoints, timeout=PATIENCE) as client:
 
-            @client.cached(key=key)
+            @client.cached(key=key, stale_while_revalidate=600)
             async def work(number: int) -> int:
                 calls.append(number)
                 count = len(calls)

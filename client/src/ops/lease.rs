@@ -309,21 +309,21 @@ impl CompleteLease {
     setters!(tag, content_type, timeout);
 
     /// Applies what a loader returned beside its value.
-    pub(crate) fn with_result(mut self, loaded: Loaded) -> Self {
+    pub(crate) fn with_result(mut self, loaded: Loaded, has_own_ttl: bool) -> Self {
+        self.request.no_default_stale_window = has_own_ttl;
         self.request.tags.extend(loaded.tags);
         self.request.tags.sort_unstable();
         self.request.tags.dedup();
-        let is_expired = loaded.ttl == Some(Duration::ZERO);
         match (loaded.value, loaded.ttl) {
-            (Some(_), None) => return self,
-            (Some(_), Some(ttl)) if !is_expired => return self.ttl(ttl),
-            (None, ttl) if !is_expired => {
+            (_, Some(Duration::ZERO)) => self.expired(),
+            (Some(_), Some(ttl)) => self.ttl(ttl),
+            (Some(_), None) => self,
+            (None, ttl) => {
                 let ttl = ttl.map(duration);
                 self.request.not_found = Some(v1::LeaseNotFound { ttl });
+                self
             }
-            _ => self.request.value.clear(),
         }
-        self.expired()
     }
 
     /// Removes the old value, and reports why its successor was refused.
@@ -332,8 +332,9 @@ impl CompleteLease {
         self.expired()
     }
 
-    /// An expired value removes the old one, also on a node that ignores `not_found`.
+    /// An expired value removes the old one.
     fn expired(mut self) -> Self {
+        self.request.value.clear();
         self.request.content_type.clear();
         self.expires_at(UNIX_EPOCH)
             .stale_while_revalidate(Duration::ZERO)
@@ -396,7 +397,7 @@ impl AbandonLease {
         self.call().await.map(|(done, _)| done)
     }
 
-    /// Also returns the backoff of a failure, if the node reports it.
+    /// Also returns the backoff of a failure.
     pub(crate) async fn call(mut self) -> Result<(Done, Option<Duration>), Error> {
         let client = &self.client;
         let deadline = client.deadline(self.timeout);

@@ -116,7 +116,7 @@ export class Session {
     return { existed: response.existed, ...this.#result(response) };
   }
 
-  /** Makes entries stale. They are still served within their stale windows, while they are refreshed. */
+  /** Makes entries stale. They remain the fallback for a failed refresh, and are served within an explicit stale window. */
   async invalidate(
     target: types.Target,
     options: types.CallOptions = {},
@@ -128,8 +128,8 @@ export class Session {
 
   /**
    * Returns the key's value and its state. If it is missing, one caller in the cluster runs `loader` while the others
-   * wait. A value that is due or stale is returned at once, and refreshed in the background, except with
-   * `foreground` or within another loader. While the cluster is unavailable, the callers of this client share one load.
+   * wait. One caller refreshes a value that is due or stale, and the others get it meanwhile.
+   * While the cluster is unavailable, the callers of this client share one load.
    */
   async load(
     key: types.Bytes,
@@ -169,7 +169,7 @@ export class Session {
     return new Watcher(this.#transport, this.#token, target, options).start();
   }
 
-  /** The calls of release 0.1.2 accepted unknown options, so they must not refuse them. */
+  /** Programs pass unknown options to these calls, which are documented to accept them. */
   #warnUnknown(call: string, options: object, valid: ReadonlySet<string>): void {
     const message = describeUnknown(call, options, valid);
     if (message) this.#transport.warnOnce(message);

@@ -83,7 +83,7 @@ export interface SetOptions extends ValueOptions, CallOptions {
 
 /**
  * Computes a value, in its caller's async context. The signal aborts when the result is no longer needed, or the client
- * closes. Without `foreground`, the loader can outlive its call.
+ * closes. The call settles only after its loader has, unless `foreground` is false.
  */
 export type Loader = (signal: AbortSignal) => Bytes | Promise<Bytes>;
 
@@ -102,13 +102,19 @@ export type Loaded<T = Buffer> =
   | { value: T; state: "fresh" | "stale" | "stale_on_error"; ageMs: number }
   | { value: undefined; state: "negative"; ageMs: number };
 
-/** Unset lifetimes come from the policy. Its stale windows default to 10 minutes, and 30 days if the loader fails. */
+/**
+ * Unset lifetimes come from the policy. Its stale windows default to 10 seconds, and 30 days if the loader fails. The
+ * 10 seconds apply neither after an invalidation, nor to a TTL that the loader returns.
+ */
 export interface LoadOptions extends ValueOptions, CallOptions {
   /** How long the loader may take before another caller takes over. Defaults to 1 minute, and is at most 5. */
   leaseTimeoutMs?: number | undefined;
   /**
-   * Never lets the loader outlive the call. The call waits for the refresh of a due or stale value, and returns the old
-   * one if that fails or another caller is loading. An abort reaches the loader, and the call rejects once that has ended.
+   * By default, the loader ends before its call. The call waits for the refresh of a due or stale value, and returns the
+   * old one if that fails or another caller is loading. If false, the refresh runs in the background.
+   *
+   * A loader that takes over from a slow, aborted one goes on while other callers wait, and its own call then rejects
+   * late. If true, an abort always reaches the loader at once.
    */
   foreground?: boolean | undefined;
   /** Limits each request, and the wait for another caller's load. Without it, that wait has no limit of its own. */

@@ -1,4 +1,4 @@
-/** The refusals of a loader's result that a real node gives only on a full disk, or in an earlier release. */
+/** The refusals of a loader's result that a real node gives only on a full disk. */
 
 import * as grpc from "@grpc/grpc-js";
 import assert from "node:assert/strict";
@@ -17,7 +17,7 @@ function refusal(reason: string) {
 }
 
 /** Loads from a node that grants the lease and refuses completions for these reasons, and returns the writes it got. */
-async function writesAfter(t: TestContext, reasons: string[], existed = true): Promise<string[]> {
+async function writesAfter(t: TestContext, reasons: string[]): Promise<string[]> {
   const writes: string[] = [];
   const server = new grpc.Server();
   type Handler = grpc.handleUnaryCall<{ lease?: boolean; unstorableReason?: string; failed?: boolean }, object>;
@@ -28,7 +28,7 @@ async function writesAfter(t: TestContext, reasons: string[], existed = true): P
       writes.push(request.unstorableReason || "value");
       done(reason ? refusal(reason) : null, {});
     },
-    AbandonLease: ({ request }, done) => (writes.push(request.failed ? "fail" : "abandon"), done(null, { existed })),
+    AbandonLease: ({ request }, done) => (writes.push(request.failed ? "fail" : "abandon"), done(null, { existed: true })),
     Delete: (_, done) => (writes.push("delete"), done(refusal("DISK_FULL"))),
   };
   server.addService(v1.CacheService.service, handlers);
@@ -42,10 +42,8 @@ test("a result that a full disk refuses is followed by a removal", async (t) => 
   assert.deepEqual(await writesAfter(t, ["DISK_FULL"]), ["value", "DISK_FULL"]);
 });
 
-test("if a full disk refuses the removal too, the key is deleted unless it has changed", async (t) => {
-  const reasons = ["DISK_FULL", "DISK_FULL"];
-  assert.deepEqual(await writesAfter(t, reasons), ["value", "DISK_FULL", "abandon", "delete"]);
-  assert.deepEqual(await writesAfter(t, reasons, false), ["value", "DISK_FULL", "abandon"]);
+test("if a full disk refuses the removal too, the lease is abandoned", async (t) => {
+  assert.deepEqual(await writesAfter(t, ["DISK_FULL", "DISK_FULL"]), ["value", "DISK_FULL", "abandon"]);
 });
 
 test("a refusal that is not about the result keeps the old value", async (t) => {

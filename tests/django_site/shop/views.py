@@ -8,6 +8,7 @@ from asgiref.local import Local
 from asgiref.sync import sync_to_async
 from django import urls
 from django.conf import settings
+from django.core.exceptions import ObjectDoesNotExist
 from django.db import connection
 from django.http import Http404, HttpRequest, HttpResponse, JsonResponse
 from django.utils import timezone, translation
@@ -42,12 +43,12 @@ def describe() -> dict[str, object]:
     }
 
 
-@client.cached(key="{key}")
+@client.cached(key="{key}", stale_while_revalidate=600)
 def report(key: str) -> dict[str, object]:
     return describe()
 
 
-@async_client.cached(key="{key}")
+@async_client.cached(key="{key}", stale_while_revalidate=600)
 async def async_report(key: str) -> dict[str, object]:
     return await sync_to_async(describe)()
 
@@ -74,7 +75,24 @@ async def async_deleted_view(request: HttpRequest, key: str) -> HttpResponse:
     return JsonResponse(await async_deleted_order(key))
 
 
+class OrderDoesNotExist(ObjectDoesNotExist):
+    """As each model has one."""
+
+
+@client.cached(key="{key}")
+def deleted_row(key: str) -> dict[str, object]:
+    raise OrderDoesNotExist
+
+
+def deleted_row_view(request: HttpRequest, key: str) -> HttpResponse:
+    try:
+        return JsonResponse(deleted_row(key))
+    except OrderDoesNotExist:
+        raise Http404 from None
+
+
 urlpatterns = [
+    urls.path("deleted/row/<key>", deleted_row_view),
     urls.path("deleted/sync/<key>", lambda request, key: JsonResponse(deleted_order(key))),
     urls.path("deleted/async/<key>", async_deleted_view),
     urls.path("sync/<key>", sync_view),

@@ -55,7 +55,7 @@ def seconds(command: Command, field: str) -> float | None:
 
 def start(client: holdfast.Client | holdfast.aio.Client, call: Command, loader: Callable[[], object]) -> Any:
     options: dict[str, Any] = {name: seconds(call, field) for field, name in OPTIONS.items()}
-    options["foreground"] = call.get("foreground", False)
+    options["foreground"] = call.get("foreground")
     if KIND == "threads":
         options["timeout"] = seconds(call, "deadline_ms")
     method = client.get_or_load if call.get("released") else client.load

@@ -83,21 +83,25 @@ fn call(client: Client, call: Value, finishes: Finishes) -> BoxFuture<'static, C
     Box::pin(async move {
         let key = text(&call["key"]).to_owned();
         let lasts = millis(&call["lease_timeout_ms"]).unwrap_or(Duration::from_secs(60));
-        let is_foreground = call["foreground"] == true;
+        let foreground = call["foreground"].as_bool();
         let load = loader(client.clone(), call.clone(), finishes);
         if call["released"] == true {
             let load = || async { load.await.map(|result| value_of(&result)) };
             let mut request = client.get_or_load(key, load).lasts(lasts);
-            if is_foreground {
-                request = request.foreground();
-            }
+            request = match foreground {
+                Some(true) => request.foreground(),
+                Some(false) => request.background(),
+                None => request,
+            };
             let value = request.store(move |store| options(store, &call)).await;
             return Ok((String::new(), value.map_err(failure)?.into()));
         }
         let mut request = client.load(key, || async { load.await.map(loaded) });
-        if is_foreground {
-            request = request.foreground();
-        }
+        request = match foreground {
+            Some(true) => request.foreground(),
+            Some(false) => request.background(),
+            None => request,
+        };
         let request = request.store(move |store| options(store, &call));
         let found = request.lasts(lasts).await.map_err(failure)?;
         let state = match found.state {

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Iterable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, Protocol, TypeVar, overload
 
-from .cached import LIFETIME, REFRESH_TIMEOUT, STALE, Cached, Rules
+from .cached import LIFETIME, REFRESH_TIMEOUT, Cached, Rules
 from .discovery import locality
 from .handle import CONNECT_TIMEOUT, RETRIES, TIMEOUT, Shared
 from .lease import Lease
@@ -93,7 +93,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
         /,
         *,
         ttl: Seconds = ...,
-        stale_while_revalidate: Seconds = ...,
+        stale_while_revalidate: Seconds | None = ...,
         stale_if_error: Seconds | None = ...,
         refresh_timeout: Seconds = ...,
         fetch_on_miss: bool = ...,
@@ -111,7 +111,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
         /,
         *,
         ttl: Seconds = LIFETIME,
-        stale_while_revalidate: Seconds = STALE,
+        stale_while_revalidate: Seconds | None = None,
         stale_if_error: Seconds | None = None,
         refresh_timeout: Seconds = REFRESH_TIMEOUT,
         fetch_on_miss: bool = True,

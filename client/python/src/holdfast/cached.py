@@ -1,6 +1,4 @@
-"""Functions whose results are kept in the cluster: nobody waits for a refresh, and one caller in the cluster makes
-each.
-"""
+"""Functions whose results are kept in the cluster. One caller in the cluster computes each."""
 
 from __future__ import annotations
 
@@ -34,7 +32,7 @@ S = TypeVar("S")
 
 #: As django-cacheback has them.
 LIFETIME = timedelta(minutes=10)
-STALE = timedelta(days=30)
+STALE_IF_ERROR = timedelta(days=30)
 REFRESH_TIMEOUT = timedelta(minutes=1)
 
 
@@ -44,7 +42,7 @@ class Rules:
     def __init__(
         self,
         ttl: Seconds,
-        stale_while_revalidate: Seconds,
+        stale_while_revalidate: Seconds | None,
         stale_if_error: Seconds | None,
         refresh_timeout: Seconds,
         fetch_on_miss: bool,
@@ -62,8 +60,7 @@ class Rules:
         self.terms = Terms(
             ttl=ttl,
             stale_while_revalidate=stale_while_revalidate,
-            # Said here in any case, or the key's policy would say something.
-            stale_if_error=stale_while_revalidate if stale_if_error is None else stale_if_error,
+            stale_if_error=STALE_IF_ERROR if stale_if_error is None else stale_if_error,
             content_type=self.serializer.content_type,
             lease_timeout=refresh_timeout,
             fetch_on_miss=fetch_on_miss,
@@ -112,9 +109,9 @@ class Cached(Generic[P, R]):
         return method
 
     async def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done:
-        """The result for these arguments is stale now. If there is one it is made anew, in the background; readers have
-        the old one until then. In a transaction, call this after its commit: what is made before that is made of the
-        old data.
+        """The result for these arguments is stale now. If there is one it is made anew, in the background. Callers wait
+        for that, unless a `stale_while_revalidate` is set. In a transaction, call this after its commit: what is made
+        before that is made of the old data.
         """
         load = self._load(args, kwargs)
         await load.await_lease_request()

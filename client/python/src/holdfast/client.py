@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Callable, Generic, Protocol, TypeVar, ove
 
 from . import aio, cached
 from .answer import Answer, Done, Stored
-from .cached import LIFETIME, REFRESH_TIMEOUT, STALE, Rules
+from .cached import LIFETIME, REFRESH_TIMEOUT, Rules
 from .discovery import locality
 from .handle import CONNECT_TIMEOUT, RETRIES, TIMEOUT, Shared
 from .lease import Leased, Leases
@@ -217,7 +217,7 @@ class Client:
         /,
         *,
         ttl: Seconds = ...,
-        stale_while_revalidate: Seconds = ...,
+        stale_while_revalidate: Seconds | None = ...,
         stale_if_error: Seconds | None = ...,
         refresh_timeout: Seconds = ...,
         fetch_on_miss: bool = ...,
@@ -235,7 +235,7 @@ class Client:
         /,
         *,
         ttl: Seconds = LIFETIME,
-        stale_while_revalidate: Seconds = STALE,
+        stale_while_revalidate: Seconds | None = None,
         stale_if_error: Seconds | None = None,
         refresh_timeout: Seconds = REFRESH_TIMEOUT,
         fetch_on_miss: bool = True,
@@ -252,9 +252,10 @@ class Client:
         The function may return `Loaded` to set its result's TTL and tags, or `NotFound`, for which callers get None.
 
         :param ttl: How long a result is fresh: 10 minutes if not given. It is made anew a little before.
-        :param stale_while_revalidate: How long after that it is still served: 30 days if not given.
-        :param stale_if_error: How long past `ttl` it is served if the function fails, where that is longer: until then
-            who makes the next waits for it. `FOREVER` will do.
+        :param stale_while_revalidate: How long after that, or after an invalidation, it is still served. Defaults to
+            the key's policy: 10 seconds, but not after an invalidation or a TTL that the function returns.
+        :param stale_if_error: How long past `ttl` it is served if the function fails: 30 days if not given. `FOREVER`
+            will do.
         :param refresh_timeout: How long the function may take before somebody else tries: 1 minute if not given, 5 at
             most.
         :param fetch_on_miss: Whether who finds no result waits for it; else it is made in the background, and the
@@ -390,9 +391,9 @@ class Cached(Generic[P, R]):
         return self if instance is None else Cached(self._calls.__get__(instance, owner))
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done:
-        """The result for these arguments is stale now. If there is one it is made anew, in the background; readers have
-        the old one until then. In a transaction, call this after its commit: what is made before that is made of the
-        old data.
+        """The result for these arguments is stale now. If there is one it is made anew, in the background. Callers wait
+        for that, unless a `stale_while_revalidate` is set. In a transaction, call this after its commit: what is made
+        before that is made of the old data.
         """
         return finished(self._calls.invalidate(*args, **kwargs))
 

@@ -19,6 +19,7 @@ _STATE = (
     ("django.urls", "get_urlconf", "set_urlconf"),
     ("django.urls", "get_script_prefix", "set_script_prefix"),
 )
+_NOT_FOUND = (("django.http", "Http404"), ("django.core.exceptions", "ObjectDoesNotExist"))
 
 
 def for_thread(work: Work) -> tuple[Work, contextvars.Context]:
@@ -69,8 +70,8 @@ def for_task(work: Work) -> tuple[Work, contextvars.Context]:
 
 
 def is_not_found(error: Exception) -> bool:
-    """Returns whether the error is Django's `Http404`, which is a view's result and not its failure."""
-    return isinstance(error, getattr(sys.modules.get("django.http"), "Http404", ()))
+    """Returns whether the error is one of Django's for "not found", which is a loader's result and not its failure."""
+    return any(isinstance(error, getattr(sys.modules.get(module), name, ())) for module, name in _NOT_FOUND)
 
 
 def _is_configured() -> bool:

@@ -28,7 +28,7 @@ class Loads(Leases):
         lease_timeout: Seconds | None = None,
         fetch_on_miss: bool = True,
         fetch_on_stale_threshold: Seconds | None = None,
-        foreground: bool = False,
+        foreground: bool | None = None,
         timeout: Seconds | None = None,
     ) -> bytes | None:
         """Returns the key's value, which may be stale, or None for "not found". If the value is missing or due, one
@@ -37,13 +37,15 @@ class Loads(Leases):
         :param make: Returns bytes or text, a `Loaded` with either, or `NotFound`. With `holdfast.aio` it may be a
             coroutine function. Its exception reaches the callers that share the load and have no older value.
         :param ttl: The value's lifetime, from the start of the load. This, the stale windows, the tags and the content
-            type are as for `set`, but default to the key's policy: a value is normally served for 10 minutes past its
-            TTL, and for 30 days if `make` fails.
+            type are as for `set`, but default to the key's policy: a value is normally served for 10 seconds past its
+            TTL while another caller loads, and for 30 days if `make` fails. The 10 seconds apply neither after an
+            invalidation, nor to a TTL that `make` returns.
         :param lease_timeout: How long `make` may take before another caller tries. Defaults to 1 minute; at most 5.
-        :param fetch_on_miss: If false, a missing value is loaded in the background, and the call returns None.
-        :param fetch_on_stale_threshold: The age from which the caller that refreshes a value waits for the result.
-        :param foreground: Runs `make` only within this call, in its thread or task, also for a refresh. Set this if
-            `make` uses a request's database session.
+        :param fetch_on_miss: If false, `make` runs in the background, and the call returns None for a missing value.
+        :param fetch_on_stale_threshold: With `foreground=False`, the age from which a refresh is waited for.
+        :param foreground: By default, `make` ends before this call does, so it can use a request's database session.
+            If false, a stale value is returned at once and refreshed in the background. If true, `make` also always
+            runs in the caller's task, and is cancelled with it.
         :param timeout: Limits the wait for the cluster and for another caller's load, but not the time in `make`.
             Without it, only each request is limited, by the client's timeout.
         """
@@ -72,7 +74,7 @@ class Loads(Leases):
         lease_timeout: Seconds | None = None,
         fetch_on_miss: bool = True,
         fetch_on_stale_threshold: Seconds | None = None,
-        foreground: bool = False,
+        foreground: bool | None = None,
         timeout: Seconds | None = None,
     ) -> Entry[bytes | None]:
         """Like `get_or_load`, but also returns the value's state and age."""

@@ -125,8 +125,10 @@ class Loop:
     def event_loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()
 
-    async def shield(self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object]) -> T:
-        return await shield(work, is_wanted, self.clean_up)
+    async def shield(
+        self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object], on_cancel: Callable[[], None], waits: bool
+    ) -> T:
+        return await shield(work, is_wanted, on_cancel, waits, self.clean_up)
 
     def can_defer(self) -> bool:
         return self._loops.can_defer()

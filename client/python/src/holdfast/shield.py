@@ -14,7 +14,13 @@ T = TypeVar("T")
 _POLL_SECONDS = 0.02
 
 
-async def shield(work: Coroutine[Any, Any, T], is_wanted: Callable[[], object], clean_up: Callable[[Work], None]) -> T:
+async def shield(
+    work: Coroutine[Any, Any, T],
+    is_wanted: Callable[[], object],
+    on_cancel: Callable[[], None],
+    waits: bool,
+    clean_up: Callable[[Work], None],
+) -> T:
     """Runs `work` in a task with a copy of the caller's context. See `Waiting.shield`."""
     task = asyncio.create_task(work)
     is_cancelled = False
@@ -37,12 +43,18 @@ async def shield(work: Coroutine[Any, Any, T], is_wanted: Callable[[], object], 
     except asyncio.CancelledError:
         # asyncio logs an exception that was never retrieved.
         task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        on_cancel()
         try:
-            if cancel_if_unwanted():
+            if waits:
+                await supervise()
+            elif cancel_if_unwanted():
                 # The work may be using resources that the caller is about to release.
                 await asyncio.wait([task])
         finally:
             if not (task.done() or task.get_loop().is_closed()):
+                if waits and not is_cancelled:
+                    # The caller was cancelled again, and can wait no longer.
+                    is_cancelled = task.cancel()
                 clean_up(supervise)
         raise
     return task.result()

@@ -139,7 +139,9 @@ class Threads:
     def event_loop(self) -> None:
         return None
 
-    async def shield(self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object]) -> T:
+    async def shield(
+        self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object], on_cancel: Callable[[], None], waits: bool
+    ) -> T:
         # A loader may depend on its thread's locals and transaction, so it ends with its caller.
         return await work
 

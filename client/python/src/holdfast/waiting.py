@@ -74,8 +74,13 @@ class Waiting(Protocol):
     def event_loop(self) -> asyncio.AbstractEventLoop | None:
         """Returns the loop that the caller runs in, or None if calls block."""
 
-    async def shield(self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object]) -> T:
-        """Runs `work` in the caller's context. If the caller is cancelled, it continues as long as `is_wanted`."""
+    async def shield(
+        self, work: Coroutine[Any, Any, T], is_wanted: Callable[[], object], on_cancel: Callable[[], None], waits: bool
+    ) -> T:
+        """Runs `work` in the caller's context. If the caller is cancelled, it continues as long as `is_wanted`.
+
+        :param waits: Whether the cancelled caller waits for the end of `work`.
+        """
 
     def can_defer(self) -> bool:
         """Whether background work can be expected to continue after the current call returns."""

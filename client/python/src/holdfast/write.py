@@ -101,7 +101,7 @@ class Writes(Handle):
         return self._done(await self._mutate(contract.DELETE, request, timeout))
 
     async def invalidate(self, key: Bytes, *, timeout: Seconds | None = None) -> Done:
-        """Makes a key stale now: still served inside its stale windows, and refreshed from its upstream."""
+        """Makes a key stale now: the next read waits for a new value, unless a stale window is set explicitly."""
         request = v1.InvalidateRequest(key=as_bytes(key))
         self._shared.loads.flights.close(request.key)
         return self._done(await self._mutate(contract.INVALIDATE, request, timeout))

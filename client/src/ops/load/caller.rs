@@ -86,7 +86,19 @@ async fn resolve(
             Read::Entry { entry, .. }
                 if params.is_foreground || entry.state == State::StaleOnError =>
             {
-                return Ok(refresh_now(&params, loader, entry).await);
+                let Some(Leased { found, maker }) = lease_for_fallback(&params, &entry).await
+                else {
+                    return Ok(entry);
+                };
+                // The value may have been replaced or removed meanwhile.
+                match (maker, LoadEntry::cached(found.answer)) {
+                    (Maker::Caller(lease), Some(old)) => {
+                        return Ok(load_alone(&params, loader, lease).await.unwrap_or(old));
+                    }
+                    (Maker::Caller(lease), None) => Start::Load(Some(lease)),
+                    (_, Some(current)) => return Ok(current),
+                    (_, None) => Start::Acquire(deadline),
+                }
             }
             Read::Entry { entry, .. } => {
                 refresh_in_background(params, loader, entry.version);
@@ -110,7 +122,10 @@ async fn resolve(
                     return accept(shared.computed, false);
                 }
             }
-            Outcome::Cached(entry, _) if is_first => return Ok(entry),
+            // A value that is too old is only a fallback, also if it has appeared during the wait.
+            Outcome::Cached(entry, _) if is_first && entry.state != State::StaleOnError => {
+                return Ok(entry);
+            }
             Outcome::Cached(_, token) => params.client.see(&token),
             Outcome::Backoff(backoff) => {
                 let failures = &params.client.shared.loads.failures;
@@ -155,17 +170,14 @@ async fn wait(
     }
 }
 
-/// Loads the successor of `old`, and returns `old` if that fails or another caller is loading.
-async fn refresh_now(params: &LoadParams, loader: Loader, old: LoadEntry) -> LoadEntry {
-    // The node waits for another caller's value for as long as the key's policy allows.
-    let Some(Leased { found, maker }) = lease_for_refresh(params, FetchOnMiss::Sync).await else {
-        return old;
+/// Requests the lease for the successor of `old`. Returns `None` if `old` has to do.
+async fn lease_for_fallback(params: &LoadParams, old: &LoadEntry) -> Option<Leased> {
+    // Only for a value that is too old does the node wait for another caller's load.
+    let _permit = match old.state {
+        State::StaleOnError => None,
+        _ => Some(params.client.shared.loads.admit(&params.key)?),
     };
-    let new = match maker {
-        Maker::Caller(lease) => load_alone(params, loader, lease).await,
-        _ => LoadEntry::cached(found.answer),
-    };
-    new.unwrap_or(old)
+    lease_for_refresh(params, FetchOnMiss::Sync).await
 }
 
 /// Loads in the background, unless the value is no longer the one with this version.

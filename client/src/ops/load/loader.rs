@@ -52,6 +52,7 @@ impl Loader {
         let ended_at = now();
         let mut completion = None;
         let result = loaded.map(|mut loaded| {
+            let has_own_ttl = loaded.ttl.is_some();
             if used_stale && loaded.ttl != Some(Duration::ZERO) {
                 // "Not found" has no stale state, so it is not stored at all.
                 loaded.ttl = Some(loaded.value.as_ref().map_or(Duration::ZERO, |_| STALE_TTL));
@@ -60,7 +61,7 @@ impl Loader {
             completion = lease_id.map(|id| {
                 let value = loaded.value.clone().unwrap_or_default();
                 let request = params.client.complete_lease(&params.key, id, value);
-                (self.store)(request).with_result(loaded)
+                (self.store)(request).with_result(loaded, has_own_ttl)
             });
             entry
         });

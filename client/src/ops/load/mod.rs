@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! fresh         returned
-//! due or stale  returned; one caller in the cluster computes the next value in the background
-//! too old       one caller computes the next value and waits; the others get the old value
+//! due or stale  one caller in the cluster computes the next value; the others get the old one
+//! too old       the same, but the others first wait for the next value
 //! missing       one caller computes the value; the others wait for it
 //! ```
 
@@ -56,14 +56,15 @@ impl Client {
     /// also while the cluster is unavailable. If a caller is dropped or times out, the newest of them
     /// runs its own `load` too, so a load that hangs does not fail them all.
     ///
-    /// `load` can outlive its call: it refreshes a stale value in the background, and continues for the
-    /// other callers if this one is dropped. [`Load::foreground`] prevents both.
+    /// `load` runs within the call and is dropped with it, so it can use a request's database
+    /// transaction. If it may be slower than its callers' timeouts, use [`Load::background`].
     ///
-    /// A call within `load` is in foreground mode, unless it is in a task that `load` has spawned. If it
+    /// A call within `load` is always in foreground mode, unless it is in a task that `load` has spawned. If it
     /// still returns a stale value, the result of `load` is stale too.
     ///
-    /// By default, a value is returned as stale for 10 minutes after its TTL, and for 30 days if `load`
-    /// fails. [`LoadEntry::state`] tells which. This token is never returned after its TTL:
+    /// By default, a value is returned as stale for 10 seconds after its TTL while another caller loads,
+    /// and for 30 days if `load` fails. [`LoadEntry::state`] tells which. The 10 seconds apply neither after
+    /// an invalidation, nor to a TTL that `load` returns. This token is never returned after its TTL:
     ///
     /// ```no_run
     /// # use std::{io, time::Duration};
@@ -75,7 +76,7 @@ impl Client {
     ///         let (token, expires_in) = log_in().await?;
     ///         Ok::<_, io::Error>(Loaded::value(token).ttl(expires_in))
     ///     })
-    ///     .store(|value| value.stale_while_revalidate(Duration::ZERO).stale_if_error(Duration::ZERO))
+    ///     .store(|value| value.stale_if_error(Duration::ZERO))
     ///     .await?;
     /// # Ok(())
     /// # }
@@ -130,13 +131,20 @@ macro_rules! load_options {
                 self
             }
 
-            /// Never runs `load` after this call has returned or was dropped. Use it if `load` needs
-            /// something that ends with its caller, such as a request's database transaction.
+            /// Never runs `load` after this call has returned or was dropped. This is the default.
             ///
-            /// The call then waits for the refresh of a due or stale value. It returns the old value if
-            /// `load` fails or another caller is loading.
+            /// The call waits for the refresh of a due or stale value. It returns the old value if `load`
+            /// fails or another caller is loading.
             pub fn foreground(mut self) -> Self {
                 self.params.is_foreground = true;
+                self
+            }
+
+            /// Lets `load` outlive this call, so it must not use a request's database transaction. A due
+            /// or stale value is returned at once and refreshed in a task, and the load of a missing one
+            /// continues for the other callers if this one is dropped.
+            pub fn background(mut self) -> Self {
+                self.params.is_foreground = false;
                 self
             }
 

@@ -25,7 +25,7 @@ impl LoadParams {
             lasts: LEASE_TIMEOUT_DEFAULT,
             timeout: None,
             accepts_not_found,
-            is_foreground: false,
+            is_foreground: true,
         }
     }
 

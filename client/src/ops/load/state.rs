@@ -20,14 +20,14 @@ pub(crate) struct LoadState {
     lease_requests: Arc<Mutex<HashSet<Bytes>>>,
 }
 
-/// Marks a background lease request as in flight until it is dropped.
+/// Marks the lease request of a refresh as in flight until it is dropped.
 pub(super) struct LeaseRequestPermit {
     in_flight: Arc<Mutex<HashSet<Bytes>>>,
     key: Bytes,
 }
 
 impl LoadState {
-    /// Admits one background lease request per key, up to a limit.
+    /// Admits one lease request per key for a value that can still be served, up to a limit.
     pub(super) fn admit(&self, key: &Bytes) -> Option<LeaseRequestPermit> {
         let mut in_flight = self.lease_requests.lock();
         let is_admitted = in_flight.len() < LEASE_REQUESTS_MAX && in_flight.insert(key.clone());

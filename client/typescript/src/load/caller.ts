@@ -23,11 +23,15 @@ export class Caller {
   readonly leaseTimeoutMs: number | undefined;
   /** Whether the loader must end before the call. A call within such a loader inherits that. */
   readonly isForeground: boolean;
+  /** Whether an abort always reaches the loader at once. */
+  readonly abortsLoader: boolean;
   readonly #enclosing = enclosingLoaders();
   /** The end of `timeoutMs`, once the caller has begun to wait for another's load. */
   waitsUntil: number | undefined;
   /** Set after waiting for a load that predates the client's change of a tag. Its stale value is of no use. */
   followsChange = false;
+  /** The stored entry that the call returns if it gets no newer one. */
+  fallback: Loaded | undefined;
 
   constructor(
     private readonly transport: Transport,
@@ -44,7 +48,9 @@ export class Caller {
     this.timeoutMs = options.timeoutMs == null ? undefined : convert.timeout(options.timeoutMs);
     this.leaseTimeoutMs = options.leaseTimeoutMs;
     convert.duration("leaseTimeoutMs", this.leaseTimeoutMs);
-    this.isForeground = !!options.foreground || this.#enclosing.some((scope) => scope.isForeground);
+    const inherits = this.#enclosing.some((scope) => scope.isRunning && scope.isForeground);
+    this.abortsLoader = !!options.foreground || inherits;
+    this.isForeground = this.abortsLoader || options.foreground == null;
   }
 
   /** Whether a due or stale value is only a fallback. An enclosing loader would store it as fresh. */
@@ -113,6 +119,6 @@ export class Caller {
 }
 
 /** "Not found" has no stale state, so it is not stored at all. */
-function staleAtOnce({ loadedValue: value, ttlMs = 1, tags }: LoadResult<Buffer>): LoadResult<Buffer> {
-  return new LoadResult(value, value ? Math.min(ttlMs, 1) : 0, tags);
+function staleAtOnce({ loadedValue: value, ttlMs, tags }: LoadResult<Buffer>): LoadResult<Buffer> {
+  return new LoadResult(value, value ? Math.min(ttlMs ?? 1, 1) : 0, tags, ttlMs !== undefined);
 }

@@ -13,7 +13,7 @@ const CAPACITY = 1024;
 /** An error that is this much older than the backoff is long did not cause it. */
 const TOLERANCE_MS = 1000;
 
-/** The backoff that is assumed until the cluster reports it. A node before release 0.1.4 never does. */
+/** The backoff that is assumed until the cluster reports it. */
 const BACKOFF_MS_ASSUMED = 60_000;
 
 export class Failures {

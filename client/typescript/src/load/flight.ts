@@ -28,9 +28,11 @@ export class Flight {
   #offer: ((end: LoaderEnd) => void) | undefined;
   /** Whether the loader whose result was offered had outlived its caller. */
   #isOrphanResult = false;
-  /** The caller whose loader started while no other ran. Only that loader can outlive its caller. */
+  /** The caller whose loader started while no other ran. Only that loader can go on after an abort. */
   #first: Waiter | undefined;
   #firstStartAt = 0;
+  /** Whether a slow loader has been cancelled with its caller. */
+  #wasCutOff = false;
   #lastStartAt = 0;
   /** The earliest start of an additional loader. */
   #nextStartAt = 0;
@@ -130,12 +132,19 @@ export class Flight {
       this.#cancelled.abort(reason);
     }
     for (const waiter of this.#running) {
-      const outlivesCaller = this.#offer && waiter === this.#first && !waiter.caller.isForeground;
-      if (this.#waiters.has(waiter) || outlivesCaller) continue;
+      if (this.#waiters.has(waiter) || this.#continues(waiter)) continue;
+      this.#wasCutOff ||= performance.now() - this.#lastStartAt >= PATIENCE_MS;
       this.#running.delete(waiter);
       waiter.cancelLoader(reason);
     }
     this.#scheduleStart();
+  }
+
+  /** Returns whether a loader goes on after its caller's abort. Otherwise one that is slower than every deadline never ends. */
+  #continues(waiter: Waiter): boolean {
+    const { isForeground, abortsLoader } = waiter.caller;
+    const mayContinue = !isForeground || (this.#wasCutOff && !abortsLoader);
+    return mayContinue && waiter === this.#first && this.#offer !== undefined;
   }
 
   /** Even a start that is due uses a timer, so that all callers that share an aborted signal leave before it. */
@@ -153,7 +162,8 @@ export class Flight {
     const now = performance.now();
     if (this.#running.size === 0) {
       this.#first = waiter;
-      this.#firstStartAt = this.#lastStartAt = now;
+      this.#firstStartAt = now;
+      if (!this.#wasCutOff) this.#lastStartAt = now;
     }
     this.#nextStartAt = now + 2 * (now - this.#lastStartAt);
     this.#lastStartAt = now;

@@ -48,12 +48,13 @@ export class Loads {
         }
       }
       this.#throwIfEnded(caller);
+      caller.fallback = stored;
       const outcome = await this.#obtain(caller, stored, response !== undefined);
       if (outcome.kind === "start_over") continue;
       if (outcome.kind === "entry") return caller.accept(outcome.entry, outcome.isStale);
-      if (outcome.kind === "fatal" || !stored) throw outcome.error;
+      if (outcome.kind === "fatal" || !caller.fallback) throw outcome.error;
       this.transport.warn("a load failed, so the stale value is served", outcome.error);
-      return caller.accept(stored);
+      return caller.accept(caller.fallback);
     }
   }
 
@@ -81,7 +82,10 @@ export class Loads {
     this.#flights.get(caller.name)?.closeIfOutdated(hasRead);
     const running = this.#flights.get(caller.name);
     if (!running) return this.#start(this.#open(caller.name), caller, fallback, hasRead);
-    return fallback ? { kind: "entry", entry: fallback } : running.join(caller);
+    if (!fallback) return running.join(caller);
+    if (fallback.state !== "stale_on_error") return { kind: "entry", entry: fallback };
+    // The running load may hang, so this caller leaves the wait to the node, which limits it.
+    return this.#start(new Flight(this.transport.closing), caller, fallback, hasRead);
   }
 
   async #refresh(caller: Caller, stored: Loaded): Promise<void> {

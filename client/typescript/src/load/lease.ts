@@ -12,7 +12,7 @@ import type { Standby } from "./standby";
 
 /** The time without a renewal after which a lease passes on. */
 export const RENEWAL_MS = 5000;
-/** Removes the old value under the lease's fence, also on a node that does not know `notFound`. */
+/** Removes the old value under the lease's fence. */
 const EXPIRED = { expiresAt: { seconds: 1 }, staleWhileRevalidate: {}, staleIfError: {} };
 
 /** How a lease has ended. */
@@ -37,7 +37,6 @@ export class Lease {
   /** Renews the lease until `stopRenewing`, or until it is lost. */
   startRenewing(standby: Standby, onLost: () => void): void {
     const intervalMs = Number(this.grant.renewInMs);
-    if (!intervalMs) return;
     const { signal } = this.#stopped;
     const request = { key: this.holder.key, lease: true, renewLeaseId: this.grant.id };
     const cover = standby.cover(cache.Get.requestSerialize(request), intervalMs, Number(this.grant.expiresInMs));
@@ -80,7 +79,7 @@ export class Lease {
     const response = await this.#abandon(failed);
     if (!response) return { isOvertaken: false };
     const { token, backoffMs } = response;
-    if (isOvertaken(response)) return { isOvertaken: true, token, backoffMs: 0 };
+    if (response.stale || !response.existed) return { isOvertaken: true, token, backoffMs: 0 };
     return { isOvertaken: false, token, backoffMs: backoffMs === undefined ? undefined : Number(backoffMs) };
   }
 
@@ -89,13 +88,8 @@ export class Lease {
       const { stale, token } = await this.#complete({ ...EXPIRED, unstorableReason }, timeoutMs);
       return { isOvertaken: stale, token };
     } catch (error) {
-      if (!hasReason(error, "DISK_FULL")) return this.#giveUp(error);
+      return this.#giveUp(error);
     }
-    // A leader before release 0.1.4 refuses even that. The Delete is unfenced, but such a leader admits no other value.
-    const abandoned = await this.#abandon(false);
-    const remove = () => this.transport.write(cache.Delete, { key: this.holder.key }, { timeoutMs });
-    const deleted = abandoned?.existed ? await remove().catch(() => undefined) : undefined;
-    return { isOvertaken: abandoned !== undefined && isOvertaken(abandoned), token: deleted?.token };
   }
 
   /** Ends the lease after a completion has failed with `error`. */
@@ -121,10 +115,6 @@ export class Lease {
   }
 }
 
-function isOvertaken(abandoned: { existed: boolean; stale: boolean }): boolean {
-  return abandoned.stale || !abandoned.existed;
-}
-
 /** Returns the reason if a completion failed because of its result, and not because of the lease, cluster or client. */
 function unstorableReason(error: unknown): string | undefined {
   // Any other error comes from encoding the request.
@@ -135,8 +125,9 @@ function unstorableReason(error: unknown): string | undefined {
   return error.reason || "UNKNOWN";
 }
 
-function content({ loadedValue: value, ttlMs }: LoadResult<Buffer>, fields: Caller["fields"]): CompleteLeaseRequest {
+function content(result: LoadResult<Buffer>, fields: Caller["fields"]): CompleteLeaseRequest {
+  const { loadedValue: value, ttlMs, hasOwnTtl } = result;
   if (ttlMs !== undefined && ttlMs <= 0) return EXPIRED;
   const ttl = convert.duration("ttlMs", ttlMs && Math.ceil(ttlMs));
-  return value ? { ...fields, value, ttl: ttl ?? fields.ttl } : { ...EXPIRED, notFound: { ttl } };
+  return value ? { ...fields, value, ttl: ttl ?? fields.ttl, noDefaultStaleWindow: hasOwnTtl } : { notFound: { ttl } };
 }

@@ -50,6 +50,8 @@ export class Load {
       const outcome = { kind: isServable ? "failed" : "fatal", error } as const;
       return { outcome, owner: starter, cutoff: isStartersFault ? OWNER_ONLY : undefined };
     }
+    // The value may have been removed meanwhile.
+    if (response) starter.fallback = starter.entry(response);
     const lease = response && this.#leaseOf(response);
     if (lease) return this.#load(lease).finally(() => lease.stopRenewing());
     const entry = response ? starter.entry(response) : fallback;
@@ -71,7 +73,10 @@ export class Load {
       const polledAt = performance.now();
       const response = await this.#requestLease(nodeWaits);
       if (response?.lease?.state !== "LEASE_STATE_HELD") return response;
-      if (this.starter.entry(response) || response.answer?.lastError) return response;
+      const stored = this.starter.entry(response);
+      if (stored?.state === "stale_on_error" && !nodeWaits) return this.#awaitTurn(true);
+      if (stored || response.answer?.lastError) return response;
+      nodeWaits = false;
       this.flight.isLeased = true;
       this.flight.limitWaits();
       // Renewals do not move the reported expiry, so a later one means a new holder.

@@ -14,6 +14,8 @@ export class LoadResult<T> {
     readonly loadedValue: T | undefined,
     readonly ttlMs?: number,
     readonly tags: readonly string[] = [],
+    /** @internal Whether the loader chose the TTL. */
+    readonly hasOwnTtl = ttlMs !== undefined,
   ) {}
 
   toJSON(): never {

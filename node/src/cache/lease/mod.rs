@@ -4,6 +4,7 @@
 //! ```text
 //! not due   served from memory, like any Get
 //! due       the log picks the holder; all readers get the stored value meanwhile
+//! too old   the same, but the others first wait for the holder's value, as `window` decides
 //! absent    the log picks the holder; the others wait until their deadline (async: PLACEHOLDER)
 //! ```
 //! No command is proposed if this replica already knows the holder. Only the log decides whether a
@@ -13,16 +14,17 @@
 //! before that invalidation, even without a stale window. Later readers wait for the next value.
 
 mod request;
+mod window;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Feature, Key, Revision,
+    Key, Revision,
     peer::{
         self, AbandonLease, AcquireLease, FetchFailed, LeaseProgress, Leased, RenewLease,
         command::Op, key_call::Request, key_reply::Response, outcome,
     },
-    reason, redis_hash,
+    reason,
     timeline::{Millis, Phase},
     v1::{self, FailureClass, LeaseState},
 };
@@ -30,8 +32,11 @@ use holdfast_raft::{Deadline, InMemory, KeyLease, Replica, Route, View};
 use tracing::Instrument as _;
 
 pub(crate) use self::request::assign_lease_id;
-pub(super) use self::request::reject_lease_fields;
-use self::request::{LeaseRequest, PROPOSAL_BITS, RENEWAL_MIN};
+pub(super) use self::{request::reject_lease_fields, window::has_lost_window};
+use self::{
+    request::{LeaseRequest, PROPOSAL_BITS, RENEWAL_MIN},
+    window::{RunningLoad, WindowSource},
+};
 use super::{
     Acknowledged, checked_key, not_caught_up,
     read::{
@@ -43,8 +48,6 @@ use super::{
     relay::{Relay, unexpected_response, while_in_service},
     router::{Router, tokens::SessionTokens},
     times::millis,
-    txn::require_hashes,
-    wait_for_feature,
     write::{
         WritePath, check_request_id, rejection_error,
         set::{CheckedSet, LeaseComputation},
@@ -67,6 +70,8 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A holder renews this often in each period, so that it may miss a renewal.
 const RENEWALS_PER_PERIOD: Millis = 3;
+/// A load that is abandoned after this long may have been hanging.
+const SLOW_LOAD: Millis = 1_000;
 /// The longest backoff after a failure.
 const RETRY_AFTER_MAX: Millis = 86_400_000;
 
@@ -176,8 +181,7 @@ impl Leases {
             let now = replica.now();
             let view = replica.read(&request.key).await;
             let view = view.map_err(|error| Error::disk(&error))?;
-            let mut view =
-                view.filter(|view| !(view.is_negative() && request.replaces_negative(replica)));
+            let mut view = view.filter(|view| request.accepts_not_found || !view.is_negative());
             if let Some(lease) = &awaited
                 && let Some(stale) = view.take_if(|view| view.is_invalidated())
                 && is_in_time(replica, &request.key, &stale, lease, arrived_at)
@@ -231,10 +235,11 @@ impl Leases {
                 (LeaseHolder::Other { until, failure }, live) => {
                     let wait_deadline = wait_deadline.get_or_insert_with(|| match live {
                         None => deadline.clone(),
-                        Some(view) if view.phase(now) == Phase::StaleOnError => {
-                            deadline.at_most(request.policy.soft_timeout)
+                        Some(view) => {
+                            let wait = fallback_wait(request, replica, view, now);
+                            // The response with the old value must still arrive in time.
+                            deadline.at_most(wait.min(deadline.left() / 5 * 4))
                         }
-                        Some(_) => deadline.at_most(Duration::ZERO),
                     });
                     if !request.is_async && failure.is_none() && !wait_deadline.has_passed() {
                         let ended =
@@ -292,7 +297,11 @@ impl Leases {
             let until = lease.expires_at();
             let failure = lease.failure().copied().map(Failure::from);
             let is_own = id & !PROPOSAL_BITS == request.owner && failure.is_none();
-            (now < lease.until()).then_some(if is_own {
+            // A follower's clock may be behind the time at which a failure without a backoff was logged.
+            let is_free = lease
+                .failure()
+                .is_some_and(|failure| failure.next_attempt_ms <= failure.at_ms);
+            (now < lease.until() && !is_free).then_some(if is_own {
                 LeaseHolder::Caller {
                     id,
                     until,
@@ -310,15 +319,18 @@ impl Leases {
             None => deadline.clone(),
         };
         let id = request.owner | rand::random::<u64>() & PROPOSAL_BITS;
-        let renewal_ms = request.renewal_ms.filter(|_| replica.has_renewed_leases());
-        match self
-            .acquire(request, id, renewal_ms, replica, &wait_deadline)
-            .await
-        {
+        let acquire = Op::AcquireLease(AcquireLease {
+            key: request.key.as_bytes().clone(),
+            id,
+            timeout_ms: request.timeout_ms,
+            renewal_ms: request.renewal_ms.unwrap_or(0),
+            replaces_negative: !request.accepts_not_found,
+        });
+        match self.propose(&request.key, acquire, &wait_deadline).await {
             Ok(outcome::Result::Won(Leased { until_ms, .. })) => LeaseHolder::Caller {
                 id,
                 until: until_ms,
-                renewal_ms,
+                renewal_ms: request.renewal_ms,
             },
             Ok(outcome::Result::Held(Leased { until_ms, index })) => {
                 // Apply the lease locally, so that a retry recognizes it and a waiter sees it end.
@@ -341,28 +353,6 @@ impl Leases {
         }
     }
 
-    async fn acquire(
-        &self,
-        request: &LeaseRequest<'_>,
-        id: u64,
-        renewal_ms: Option<Millis>,
-        replica: &Replica,
-        wait_deadline: &Deadline,
-    ) -> Result<outcome::Result, Error> {
-        if !wait_for_feature(|| replica.has_leases(), wait_deadline).await {
-            let message = "a cluster member runs a version that does not support leases; upgrade every member first";
-            return Err(Error::new(reason::MEMBERSHIP, message));
-        }
-        let op = Op::AcquireLease(AcquireLease {
-            key: request.key.as_bytes().clone(),
-            id,
-            timeout_ms: request.timeout_ms,
-            renewal_ms: renewal_ms.unwrap_or(0),
-            replaces_negative: request.replaces_negative(replica),
-        });
-        self.propose(&request.key, op, wait_deadline).await
-    }
-
     async fn renew(
         &self,
         request: &LeaseRequest<'_>,
@@ -370,10 +360,6 @@ impl Leases {
         replica: &Replica,
         deadline: &Deadline,
     ) -> Result<v1::Lease, Error> {
-        if !wait_for_feature(|| replica.has_renewed_leases(), deadline).await {
-            let message = "a cluster member runs a version that does not renew leases; upgrade every member first";
-            return Err(Error::new(reason::MEMBERSHIP, message));
-        }
         let key = request.key.as_bytes().clone();
         let op = Op::RenewLease(RenewLease { key, id });
         let outcome::Result::Won(leased) = self.propose(&request.key, op, deadline).await? else {
@@ -440,7 +426,15 @@ impl Leases {
         call: &Call,
     ) -> Result<Acknowledged<v1::CompleteLeaseResponse>, Error> {
         let rules = self.rules.load_full();
-        let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
+        let explicit = rules.leased(&request.key).explicit;
+        let window = if request.stale_while_revalidate.is_some() || explicit.stale_while_revalidate
+        {
+            WindowSource::Explicit
+        } else if request.no_default_stale_window {
+            WindowSource::OwnLifetime
+        } else {
+            WindowSource::Default
+        };
         let build_command = async {
             let request_id = check_request_id(request.request_id)?;
             let entry = v1::SetRequest {
@@ -472,25 +466,22 @@ impl Leases {
                 took: Duration::from_millis(progress.held_ms),
                 after_miss: progress.failures.is_none(),
             };
-            let op = if request.not_found.is_some() {
-                let has_negatives = Feature::RenewedLeases.is_in(route.feature_level());
-                set.into_not_found(
-                    lease_id,
-                    &rules,
-                    rand::random(),
-                    computation.took,
-                    has_negatives,
-                )
+            let mut op = if request.not_found.is_some() {
+                set.into_not_found(lease_id, &rules, rand::random(), computation.took)
             } else {
                 set.into_completion(lease_id, &rules, now, rand::random(), computation)?
             };
+            if let Op::CompleteLease(peer::CompleteLease {
+                lifetime: Some(lifetime),
+                ..
+            }) = &mut op
+            {
+                lifetime.stale_while_revalidate_ms =
+                    window.stored(lifetime.stale_while_revalidate_ms);
+            }
             Ok::<_, Error>((route, op, request_id))
         };
         let (route, op, request_id) = build_command.await.map_err(Error::not_applied)?;
-        if is_hash {
-            let supported = require_hashes(route, &call.deadline).await;
-            supported.map_err(Error::not_applied)?;
-        }
         let peers = self.router.require_peers().map_err(Error::not_applied)?;
         let (writes, revisions) = (&self.writes, self.tokens.shard_revisions());
         let outcome = writes.propose(&peers, route, op, request_id, &call.deadline);
@@ -542,16 +533,24 @@ impl Leases {
                 return Err(Error::field("retry_after", "must be at most 1 day"));
             }
             let (route, progress) = self.ending_lease(&key, &call.deadline).await?;
+            // Readers of the old value must not wait for one hung load after another, so a slow one is
+            // recorded as a failure without a backoff.
+            let was_slow = progress.held_ms >= SLOW_LOAD && progress.failures.is_some();
+            let retry_after = if request.failed { retry_after } else { Some(0) };
             let failed = || next_failure(progress.failures, rules.leased(&key), retry_after);
             let abandon = AbandonLease {
                 id: request.lease_id,
-                failed: request.failed.then(failed),
+                failed: (request.failed || was_slow).then(failed),
                 key: key.into(),
             };
             Ok::<_, Error>((route, abandon, request_id))
         };
         let (route, abandon, request_id) = build_command.await.map_err(Error::not_applied)?;
-        let backoff_ms = abandon.failed.as_ref().map(|failed| failed.retry_after_ms);
+        let backoff_ms = abandon
+            .failed
+            .as_ref()
+            .filter(|_| request.failed)
+            .map(|failed| failed.retry_after_ms);
         let op = Op::AbandonLease(abandon);
         let peers = self.router.require_peers().map_err(Error::not_applied)?;
         let (writes, revisions) = (&self.writes, self.tokens.shard_revisions());
@@ -618,6 +617,25 @@ pub(super) fn lease_progress(replica: &Replica, key: &Key) -> LeaseProgress {
             InMemory::Absent => None,
         },
     }
+}
+
+/// Returns how long a reader waits for another client's load, before it takes the stored value.
+fn fallback_wait(
+    request: &LeaseRequest<'_>,
+    replica: &Replica,
+    stored: &View,
+    now: Millis,
+) -> Duration {
+    if stored.phase(now) != Phase::StaleOnError && !has_lost_window(stored) {
+        return Duration::ZERO;
+    }
+    let lease = replica.lease(&request.key, Some(stored));
+    let load = RunningLoad {
+        began_at: lease.map_or(now, |lease| lease.given_at()),
+        failure: stored.failure(),
+    };
+    load.wait(request.policy.refresh_wait(), now)
+        .max(request.policy.soft_timeout)
 }
 
 /// Returns whether an invalidated value lacks no change up to `arrived_at`, at which a reader began to wait

@@ -6,7 +6,6 @@ use holdfast_proto::{
     timeline::Millis,
     v1,
 };
-use holdfast_raft::Replica;
 
 use crate::{
     cache::{
@@ -37,7 +36,8 @@ pub(super) struct LeaseRequest<'r> {
     pub(super) renewal_ms: Option<Millis>,
     /// The lease to renew, in place of a read.
     pub(super) renews: Option<u64>,
-    accepts_not_found: bool,
+    /// If false, a negative entry counts as missing.
+    pub(super) accepts_not_found: bool,
     pub(super) policy: &'r Policy,
     pub(super) is_async: bool,
 }
@@ -130,11 +130,6 @@ impl<'r> LeaseRequest<'r> {
             policy,
             key,
         })
-    }
-
-    /// Returns whether a negative entry counts as missing, because the caller needs a value.
-    pub(super) fn replaces_negative(&self, replica: &Replica) -> bool {
-        !self.accepts_not_found && replica.has_renewed_leases()
     }
 }
 

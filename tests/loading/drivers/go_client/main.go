@@ -20,7 +20,8 @@ type command struct {
 	Op, Client, Key, Value, Kind string
 	ID, Rounds, Repeat           int
 	Tags                         []string
-	Released, Error, Foreground  bool
+	Released, Error              bool
+	Foreground                   *bool
 	Inner                        *command
 	NotFound                     bool    `json:"not_found"`
 	TTL                          *millis `json:"ttl_ms"`
@@ -111,8 +112,10 @@ func call(ctx context.Context, client *holdfast.Client, c command) ([]byte, erro
 	if c.LeaseTimeout != nil {
 		options = append(options, holdfast.LeaseTimeout(c.LeaseTimeout.duration()))
 	}
-	if c.Foreground {
+	if c.Foreground != nil && *c.Foreground {
 		options = append(options, holdfast.Foreground())
+	} else if c.Foreground != nil {
+		options = append(options, holdfast.Background())
 	}
 	load := func(ctx context.Context) (loaded holdfast.Loaded[[]byte], err error) {
 		emit("loading", c.ID, fields{})

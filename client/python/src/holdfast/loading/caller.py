@@ -1,8 +1,9 @@
 """One get-or-load call: reads the key, and then returns the stored result, or starts or joins the key's flight.
 
 fresh          returned
-due or stale   returned, and refreshed in the background; in foreground mode, treated as too old
-too old        the fallback: returned if another caller is loading, or this caller's load fails
+due or stale   the fallback: returned if another caller is loading, or this caller's load fails
+               in background mode, returned and refreshed behind the call
+too old        the same, but the node first waits for another caller's load
 missing        the flight's outcome
 """
 
@@ -31,6 +32,7 @@ from .turns import SLOW_SECONDS
 _log = logging.getLogger("holdfast")
 
 _POLL_SECONDS = 0.002
+_ADOPTION_POLL_SECONDS = 0.01
 _CURRENT = (State.FRESH, State.NEGATIVE)
 
 
@@ -60,6 +62,8 @@ class Load:
                 return await self._reenter(stored, scopes)
             if answer and self._is_deferred(answer, stored):
                 return stored or PENDING
+            if _is_too_old(stored) and await self._await_own_refresh(timer):
+                continue
             if entry := await self._share(stored, is_reachable, arrived_at, timer):
                 nesting.record_input(entry.state)
                 return entry
@@ -97,15 +101,29 @@ class Load:
         return (found.answer, True) if found else (None, False)
 
     def _is_foreground(self) -> bool:
-        return self._terms.foreground or bool(nesting.enclosing())
+        return self._terms.foreground is not False or bool(nesting.enclosing())
+
+    async def _await_own_refresh(self, timer: Timer) -> bool:
+        """Returns whether it has waited for a refresh that `refresh_soon` began. The node would not wait as long."""
+        flight = self._loads.flights.open(self.key)
+        if not (flight and flight.adopt()):
+            return False
+        # Half of the time is left for reading the result.
+        patience = Timer(timer.left() / 2)
+        while flight.is_open and patience.left():
+            await self._waiting.sleep(min(_ADOPTION_POLL_SECONDS, patience.left()))
+        return True
 
     def _is_deferred(self, answer: Answer[bytes], stored: Entry[bytes | None] | None) -> bool:
         """Returns whether the caller need not wait for a key that is missing or due. Starts the background load."""
         if stored is None:
             # Without a lease, a background load could not be stored.
             return not (self._terms.fetch_on_miss or self._loads.leases.is_on) and self._defer_once(0)
-        threshold = self._terms.fetch_on_stale_threshold
-        is_too_old = stored.state is State.STALE_ON_ERROR or (threshold is not None and stored.age > span(threshold))
+        terms = self._terms
+        threshold = terms.fetch_on_stale_threshold
+        # A caller that does not even wait on a miss waits only past a window of its own choice.
+        heeds_window = terms.fetch_on_miss or terms.stale_while_revalidate is not None
+        is_too_old = (heeds_window and _is_too_old(stored)) or (threshold is not None and stored.age > span(threshold))
         return not (is_too_old or self._is_foreground()) and self._defer_once(answer.version)
 
     async def _reenter(self, stored: Entry[bytes | None] | None, scopes: list[nesting.Scope]) -> Entry[bytes | None]:
@@ -122,6 +140,9 @@ class Load:
         """Starts or joins the key's flight. Returns the caller's result, or None if it must start over."""
         own = self._flight()
         flight = self._loads.flights.join(own, is_reachable=is_reachable)
+        if _is_too_old(stored):
+            # Another caller's load may hang, so this one leaves the wait to the node, which limits it.
+            flight = own
         runner = Runner(self._client, flight, self._job, self._terms, stored)
         if flight is own:
             return self._result(await runner.obtain(timer, is_reachable), runner.stored)
@@ -145,15 +166,15 @@ class Load:
     async def _take_turn(self, flight: Flight, runner: Runner) -> Outcome:
         """Runs the loader in this task, unless loads keep ending with their callers and so might never finish."""
         is_slow = time.monotonic() - flight.turns.began_at >= SLOW_SECONDS
-        if flight.turns.running > 1 or not is_slow or self._is_foreground():
+        if flight.turns.running > 1 or not is_slow or self._terms.foreground or nesting.enclosing():
             return await runner.take_turn()
-        try:
-            return await self._waiting.shield(runner.take_turn(), flight.is_wanted)
-        except BaseException:
+
+        def leave() -> None:
             runner.has_caller_left = True
             flight.turns.request()
             flight.wake_newest()
-            raise
+
+        return await self._waiting.shield(runner.take_turn(), flight.is_wanted, leave, self._is_foreground())
 
     def _result(self, outcome: Outcome, fallback: Entry[bytes | None] | None) -> Entry[bytes | None] | None:
         """Returns None if the outcome's error has expired."""
@@ -191,6 +212,7 @@ class Load:
         if job is None:
             return False
         flight = self._flight(is_background=True)
+        flight.awaits_caller = version is None
         if flights.join(flight, overtakes=version is None) is not flight:
             return True
 
@@ -217,3 +239,7 @@ class Load:
         else:
             if failure and not failure.is_not_found:
                 _log.error("failed to compute a value in the background", exc_info=failure.error)
+
+
+def _is_too_old(stored: Entry[bytes | None] | None) -> bool:
+    return stored is not None and stored.state is State.STALE_ON_ERROR

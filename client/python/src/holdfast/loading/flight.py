@@ -47,6 +47,8 @@ class Flight:
         self.key = key
         #: No caller waits for a background flight.
         self.is_background = is_background
+        #: Set while a background flight that follows an invalidation waits for the caller that needs its value.
+        self.awaits_caller = False
         #: The ID of all its lease requests, so that a poll recovers a lease whose response was lost.
         self.request_id = lease_request_id()
         #: Set while the flight holds the lease, or knows that another client does.
@@ -92,6 +94,12 @@ class Flight:
         # Without the cluster, a caller that cannot take the outcome has no reason to wait for it.
         is_useful = self.tag_changed_at == math.inf or (is_reachable and self.has_holder)
         return self.is_open and self.admits_callers and is_useful and (new.is_background or not self.is_background)
+
+    def adopt(self) -> bool:
+        """Returns True for the one caller that waits for this background load as for its own."""
+        with LOCK:
+            awaits_caller, self.awaits_caller = self.awaits_caller, False
+            return awaits_caller
 
     def is_wanted(self) -> bool:
         """Returns whether a load whose caller has left should continue. At most one such load runs."""

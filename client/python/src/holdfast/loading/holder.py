@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import time
@@ -27,7 +26,7 @@ _log = logging.getLogger("holdfast")
 
 #: The cluster counts in milliseconds, so a shorter TTL has expired.
 _TTL_SECONDS_MIN = 0.001
-#: Assumed if the node does not report the backoff.
+#: Assumed if the response with the backoff is lost.
 _BACKOFF_SECONDS = 60.0
 #: These refusals concern the client, not the result.
 _CLIENT_REASONS = ("RATE_LIMITED", "UNAUTHENTICATED", "PERMISSION_DENIED")
@@ -40,15 +39,14 @@ def completion(result: JobResult, terms: Terms) -> v1.CompleteLeaseRequest:
     if is_expired or (result.value is None and result.is_stale):
         rest = removal()
     elif result.value is None:
-        # A 0.1.2 node ignores `not_found`, and only removes the old value.
-        rest = removal()
-        rest.not_found.CopyFrom(v1.LeaseNotFound(ttl=duration(result.ttl)))
+        rest = v1.CompleteLeaseRequest(not_found=v1.LeaseNotFound(ttl=duration(result.ttl)))
     else:
         ttl = terms.ttl if result.ttl is None else result.ttl
         rest = v1.CompleteLeaseRequest(
             ttl=duration(_TTL_SECONDS_MIN if result.is_stale else ttl),
             stale_while_revalidate=duration(terms.stale_while_revalidate),
             stale_if_error=duration(terms.stale_if_error),
+            no_default_stale_window=result.ttl is not None,
         )
     request.MergeFrom(rest)
     return request
@@ -87,7 +85,7 @@ class Holder:
             outcome = replace(outcome, entry=replace(entry, state=State.STALE))
         return self._confirmed(outcome, response, response.stale)
 
-    async def abandon(self, outcome: Outcome, deletes: bool = False) -> Outcome:
+    async def abandon(self, outcome: Outcome) -> Outcome:
         """Starts the key's backoff if the outcome is a failure."""
         failure = outcome.failure if outcome.failure and not outcome.failure.is_not_found else None
         # Callers can learn of the backoff before this client does.
@@ -100,9 +98,6 @@ class Holder:
             self._keep(failure, _BACKOFF_SECONDS)
         if response.HasField("backoff_ms"):
             self._keep(failure, response.backoff_ms / 1000 if response.existed else 0)
-        if deletes and response.existed:
-            with contextlib.suppress(Error):
-                await self._client._mutate(contract.DELETE, v1.DeleteRequest(key=self._lease.key), None)
         return self._confirmed(outcome, response, response.stale or not response.existed)
 
     async def _send(self, request: v1.CompleteLeaseRequest) -> v1.CompleteLeaseResponse:
@@ -117,11 +112,8 @@ class Holder:
             return replace(outcome, cutoff=self._started_at)
         if isinstance(error, OUT_OF_REACH):
             return replace(outcome, cutoff=self._ended_at)
-        if error.reason in _CLIENT_REASONS:
+        if is_removal or error.reason in _CLIENT_REASONS:
             return await self.abandon(outcome)
-        if is_removal:
-            # A node before 0.1.4 refuses even an empty value when its disk is full.
-            return await self.abandon(outcome, deletes=error.reason == "DISK_FULL")
         return await self.complete(outcome, removal(error.reason or "UNKNOWN"))
 
     def _confirmed(

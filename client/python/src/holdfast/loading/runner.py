@@ -11,6 +11,7 @@ from dataclasses import replace
 import grpc
 
 from .. import django_state, status
+from ..answer import State
 from ..deadline import Timer
 from ..error import Error, PermissionDenied, Unauthenticated, Unavailable
 from ..job import Job, JobResult
@@ -100,12 +101,16 @@ class Runner:
         flight = self._flight
         wait = LeaseWait(self._terms.lease_seconds + self._shared.timeout)
         while True:
+            was_missing = self.stored is None
             leased = await self._request(timer)
             if leased:
                 answer = leased.found.answer
                 self.stored = entry_of(answer)
                 if leased.lease:
                     return await self._begin(leased.lease)
+                if was_missing and self._terms.fetch_on_miss and answer.state is State.STALE_ON_ERROR:
+                    # It is only a fallback. With one, the next request waits for the holder.
+                    continue
                 if self.stored or not self._terms.fetch_on_miss:
                     return Outcome(self.stored, token=leased.found.token)
                 if answer.last_error:

@@ -22,13 +22,15 @@ class Terms:
     lease_timeout: Seconds | None = None
     fetch_on_miss: bool = True
     fetch_on_stale_threshold: Seconds | None = None
-    foreground: bool = False
+    foreground: bool | None = None
 
     def __post_init__(self) -> None:
         if self.foreground and not self.fetch_on_miss:
             raise ValueError(
                 "fetch_on_miss=False loads in the background, so it cannot be combined with foreground=True"
             )
+        if not self.fetch_on_miss:
+            self.foreground = False
 
     @property
     def lease_seconds(self) -> float:

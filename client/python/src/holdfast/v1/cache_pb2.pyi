@@ -458,7 +458,7 @@ class ExchangeReply(_message.Message):
     def __init__(self, id: _Optional[int] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., set: _Optional[_Union[SetResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., invalidate: _Optional[_Union[InvalidateResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class CompleteLeaseRequest(_message.Message):
-    __slots__ = ("key", "lease_id", "value", "ttl", "expires_at", "stale_while_revalidate", "stale_if_error", "tags", "content_type", "request_id", "not_found", "unstorable_reason")
+    __slots__ = ("key", "lease_id", "value", "ttl", "expires_at", "stale_while_revalidate", "stale_if_error", "tags", "content_type", "request_id", "not_found", "unstorable_reason", "no_default_stale_window")
     KEY_FIELD_NUMBER: _ClassVar[int]
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -471,6 +471,7 @@ class CompleteLeaseRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NOT_FOUND_FIELD_NUMBER: _ClassVar[int]
     UNSTORABLE_REASON_FIELD_NUMBER: _ClassVar[int]
+    NO_DEFAULT_STALE_WINDOW_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     lease_id: int
     value: bytes
@@ -483,7 +484,8 @@ class CompleteLeaseRequest(_message.Message):
     request_id: RequestId
     not_found: LeaseNotFound
     unstorable_reason: str
-    def __init__(self, key: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., value: _Optional[bytes] = ..., ttl: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., stale_while_revalidate: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., stale_if_error: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., tags: _Optional[_Iterable[str]] = ..., content_type: _Optional[str] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., not_found: _Optional[_Union[LeaseNotFound, _Mapping]] = ..., unstorable_reason: _Optional[str] = ...) -> None: ...
+    no_default_stale_window: bool
+    def __init__(self, key: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., value: _Optional[bytes] = ..., ttl: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., expires_at: _Optional[_Union[_timestamp_pb2.Timestamp, _Mapping]] = ..., stale_while_revalidate: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., stale_if_error: _Optional[_Union[_duration_pb2.Duration, _Mapping]] = ..., tags: _Optional[_Iterable[str]] = ..., content_type: _Optional[str] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., not_found: _Optional[_Union[LeaseNotFound, _Mapping]] = ..., unstorable_reason: _Optional[str] = ..., no_default_stale_window: bool = ...) -> None: ...
 
 class LeaseNotFound(_message.Message):
     __slots__ = ("ttl",)

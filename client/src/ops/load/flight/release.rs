@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// Assumed until a node reports the backoff. Nodes before 0.1.4 never do.
+/// Assumed until the node reports the backoff.
 const BACKOFF_DEFAULT: Duration = Duration::from_secs(60);
 
 /// Returns the result for the callers, and whether the key changed during the load.
@@ -68,18 +68,8 @@ async fn complete(
 async fn remove_old_value(params: &LoadParams, lease: Lease, reason: &str) -> bool {
     let LoadParams { client, key, .. } = params;
     let removal = client.complete_lease(key, lease.id(), "");
-    match removal.unstorable(reason).call().await {
-        // A node before 0.1.4 refuses even that on a full disk. The deletion is not fenced, but a lease
-        // that still existed shows that no client had written the key.
-        Err(Error::DiskFull { .. }) => {
-            let done = client.abandon_lease(key, lease.keep()).await;
-            if done.as_ref().is_ok_and(|done| done.existed) {
-                let _ = client.delete(key).await;
-            }
-            done.is_ok_and(|done| is_overtaken(&done))
-        }
-        response => settle(params, lease, response).await,
-    }
+    let response = removal.unstorable(reason).call().await;
+    settle(params, lease, response).await
 }
 
 /// Abandons the lease unless the completion has ended it. Returns whether the key changed during the load.

@@ -22,7 +22,7 @@ async fn start_loading(
         started.send(()).unwrap();
         Ok::<_, Error>(released.await.expect("the loader's bug"))
     });
-    let call = tokio::spawn(call.lasts(5 * MINUTE).into_future().map(drop));
+    let call = tokio::spawn(call.lasts(5 * MINUTE).background().into_future().map(drop));
     has_started.await?;
     Ok((call, release))
 }
@@ -32,7 +32,11 @@ async fn a_stale_value_is_served_without_waiting_for_a_quorum() -> anyhow::Resul
     let mut cluster = cluster("").await?;
     let survivor = cluster.follower().await?;
     let client = cluster.client(survivor);
-    let load = |key| client.get_or_load(key, || async { Ok::<_, Error>("new") });
+    let load = |key| {
+        client
+            .get_or_load(key, || async { Ok::<_, Error>("new") })
+            .background()
+    };
     for key in ["healthy", "outage"] {
         let set = client.set(key, "old").ttl(MINUTE);
         set.stale_while_revalidate(10 * MINUTE).await?;

@@ -139,7 +139,7 @@ async fn invalidated_lease_passes_on_and_stores_a_stale_value() -> anyhow::Resul
         .await?;
     let next = won(&other, "k").await?;
     overtaken.complete("older").tag("t").await?;
-    assert_eq!(read().await?, (Some("older".into()), State::Stale));
+    assert_eq!(read().await?, (Some("older".into()), State::StaleOnError));
     next.complete("newer").tag("t").await?;
     assert_eq!(read().await?, (Some("newer".into()), State::Fresh));
     cluster.stop().await
