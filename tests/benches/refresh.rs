@@ -301,6 +301,7 @@ impl Source for Unchanging {
                 Some(_) => Content::Unchanged,
                 None => Content::Value(value()),
             },
+            http_directives: None,
             said: CacheDirectives::default(),
             validators: Some(Validators {
                 etag: "\"1\"".into(),
@@ -521,7 +522,7 @@ async fn loads() -> anyhow::Result<()> {
     let began = cluster.clock.monotonic();
     for _ in 0..10 {
         let load = client.get_or_load("key", || async { Ok::<_, holdfast_client::Error>("new") });
-        ensure!(load.await? == "old");
+        ensure!(load.background().await? == "old");
     }
     let took = cluster.clock.monotonic() - began;
     println!("\nGet-or-load without a quorum\n\n| | found | asked |\n|--|--|--|");

@@ -11,18 +11,16 @@
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
+use futures::{future::BoxFuture, stream::BoxStream};
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_runtime::{clock::Clock, task};
 use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
 
-#[doc(hidden)]
-pub use self::BatchKey as Wanted;
 use super::{
-    Bounds, CallAllowance, ChangeEvent, Content, FetchFailed, FetchParams, Fetched, Limits, Parts,
-    Source, UpstreamEvent, cause, limits::CallSlots, postgres::Subscriber,
+    Bounds, CallAllowance, Content, FetchFailed, FetchParams, Fetched, Limits, Parts, Source,
+    UpstreamEvent, cause, limits::CallSlots, postgres::Subscriber,
 };
 
 /// Multiplies the batch wait for background refreshes, which can afford to wait for a fuller batch.
@@ -38,23 +36,12 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
         headers: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed>>;
 
-    /// See [`Source::changes`].
-    fn changes(&self) -> Option<BoxStream<'static, Key>> {
+    /// See [`Source::events`].
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         None
     }
 
-    /// See [`Source::change_events`].
-    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        Some(self.changes()?.map(ChangeEvent::Changed).boxed())
-    }
-
-    /// See [`Source::events`].
-    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
-        Some(self.change_events()?.map(UpstreamEvent::from).boxed())
-    }
-
     /// See [`Source::subscriber`].
-    #[doc(hidden)]
     fn subscriber(&self) -> Option<&Subscriber> {
         None
     }
@@ -65,7 +52,6 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
     }
 
     /// See [`Source::standby_misses`].
-    #[doc(hidden)]
     fn standby_misses(&self) -> Option<u64> {
         None
     }
@@ -178,14 +164,6 @@ impl<S: BatchSource> Source for Batches<S> {
                 Err(_) => gone(),
             }
         })
-    }
-
-    fn changes(&self) -> Option<BoxStream<'static, Key>> {
-        self.0.source.changes()
-    }
-
-    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        self.0.source.change_events()
     }
 
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
@@ -420,6 +398,7 @@ mod tests {
                         body: wanted.key.as_bytes().clone(),
                         content_type: String::new(),
                     }),
+                    http_directives: None,
                     said: CacheDirectives::default(),
                     validators: None,
                 }),

@@ -3,13 +3,18 @@
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
-use holdfast_proto::{peer::Validators, v1::FailureClass};
+use holdfast_proto::{
+    peer::{Directives, Validators},
+    v1::FailureClass,
+};
 
 /// The complete, validated result of a successful fetch.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Fetched {
     pub content: Content,
     pub said: CacheDirectives,
+    /// The directives of an HTTP response, which are more detailed than `said`. Other sources have none.
+    pub http_directives: Option<Directives>,
     /// Validators for a later conditional fetch.
     pub validators: Option<Validators>,
 }
@@ -59,7 +64,6 @@ impl FetchFailed {
     pub const NOT_FOUND: Self = Self::from_status(404, None);
 
     /// Returns the failure for an HTTP status, or for the status that stands for another error.
-    #[doc(hidden)]
     pub const fn from_status(status: u32, retry_after: Option<Duration>) -> Self {
         Self {
             class: FailureClass::Status,

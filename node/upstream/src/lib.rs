@@ -1,7 +1,7 @@
 //! Upstreams: the named data sources that the cache fetches values from.
 //!
 //! ```text
-//! config ─► Spec ─ Kind::build ─► Source ◄── fetch(Question) ── Upstream ◄── refresh
+//! config ─► Spec ─ Kind::build ─► Source ◄── fetch(params) ──── Upstream ◄── refresh
 //!                                   └─ or Batches, around a BatchSource
 //! ```
 //! A fetch returns a complete value or a failure within the upstream's timeout. A failure never
@@ -17,9 +17,7 @@
 #![forbid(unsafe_code)]
 
 pub mod batches;
-#[doc(hidden)]
 pub mod cause;
-#[doc(hidden)]
 pub mod directives;
 pub mod file;
 pub mod grpc;
@@ -51,20 +49,23 @@ use std::{
 };
 
 use ::http::HeaderMap;
-use futures::{StreamExt as _, future::BoxFuture, stream::BoxStream};
+use futures::{future::BoxFuture, stream::BoxStream};
 use holdfast_proto::{
     Key,
     limits::FETCH_TIMEOUT_MAX,
-    peer::{CallQuota, Directives, Validators},
+    peer::{CallQuota, Validators},
 };
 use holdfast_runtime::clock::Clock;
 use parking_lot::Mutex;
 use tracing::Span;
 
-#[doc(hidden)]
-pub use self::{CacheDirectives as Said, FetchParams as Question};
-#[doc(hidden)]
-pub use self::{allowance::CallAllowance, feed::ChangeFeed, limits::LimitShare};
+pub use self::{
+    allowance::CallAllowance,
+    feed::ChangeFeed,
+    fetched::{CacheDirectives, Content, FetchFailed, Fetched, Value},
+    limits::{Batch, Bounds, BreakerSettings, LimitShare, Limits, Rate},
+    pointer::Pointer,
+};
 use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
     file::{FileSpec, InvalidFile},
@@ -76,11 +77,6 @@ use self::{
     redis::{InvalidRedis, RedisSpec},
     secret::Secrets,
     tls::SystemRoots,
-};
-pub use self::{
-    fetched::{CacheDirectives, Content, FetchFailed, Fetched, Value},
-    limits::{Batch, Bounds, BreakerSettings, Limits, Rate},
-    pointer::Pointer,
 };
 
 /// The configuration of an upstream, by kind.
@@ -131,37 +127,20 @@ pub struct Parts<'p> {
 /// Fetches values, one key at a time.
 pub trait Source: fmt::Debug + Send + Sync {
     /// Fetches one key within the kind's [`Bounds`]. Dropping the future cancels the call.
-    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>>;
+    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult>;
 
-    /// Fetches like [`Self::fetch`], and also returns the response's HTTP cache directives, which are
-    /// more detailed than [`CacheDirectives`]. Sources that do not speak HTTP return `None`.
-    fn fetch_with_directives<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult> {
-        Box::pin(async move { Ok((self.fetch(params).await?, None)) })
-    }
-
-    /// Streams the keys that change at the upstream, or returns `None` if it has no notifications.
+    /// Streams what changes at the upstream, or returns `None` if it has no notifications.
     /// The stream manages its own connection.
-    fn changes(&self) -> Option<BoxStream<'static, Key>> {
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         None
     }
 
-    /// Like `changes`, but also reports each new subscription, so that missed changes are recovered.
-    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        Some(self.changes()?.map(ChangeEvent::Changed).boxed())
-    }
-
-    /// Like `change_events`, but also reports changed tags.
-    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
-        Some(self.change_events()?.map(UpstreamEvent::from).boxed())
-    }
-
     /// Returns what a PostgreSQL source listens to, so that several can share one stream of `events`.
-    #[doc(hidden)]
     fn subscriber(&self) -> Option<&Subscriber> {
         None
     }
 
-    /// Returns why the stream of `change_events` can deliver nothing at present, if so.
+    /// Returns why the stream of `events` can deliver nothing at present, if so.
     fn notification_problem(&self) -> Option<String> {
         None
     }
@@ -174,13 +153,11 @@ pub trait Source: fmt::Debug + Send + Sync {
 
     /// Counts the keys that a standby did not find, if the source can tell one from a primary. Unless the
     /// count rises during a fetch, its "not found" is the primary's.
-    #[doc(hidden)]
     fn standby_misses(&self) -> Option<u64> {
         None
     }
 
     /// Returns how many fetches have shared the call of another since this was last called.
-    #[doc(hidden)]
     fn take_batched_fetches(&self) -> u64 {
         0
     }
@@ -200,36 +177,16 @@ pub trait Source: fmt::Debug + Send + Sync {
 
 /// An event in an upstream's change notifications.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ChangeEvent {
+pub enum UpstreamEvent {
     /// Notifications are delivered from now on. Earlier changes may have been missed.
     Subscribed,
     /// The value of this key changed at the upstream.
-    Changed(Key),
-}
-
-/// A [`ChangeEvent`], or an event that it cannot express.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum UpstreamEvent {
-    /// See [`ChangeEvent::Subscribed`].
-    Subscribed,
-    /// See [`ChangeEvent::Changed`].
     Changed(Key),
     /// The values with this tag changed at the upstream. It must be a valid tag.
     TagChanged(String),
 }
 
-impl From<ChangeEvent> for UpstreamEvent {
-    fn from(event: ChangeEvent) -> Self {
-        match event {
-            ChangeEvent::Subscribed => Self::Subscribed,
-            ChangeEvent::Changed(key) => Self::Changed(key),
-        }
-    }
-}
-
-/// The result of a fetch, with the cache directives of an HTTP response.
-pub type FetchResult = Result<(Fetched, Option<Directives>), FetchFailed>;
+pub type FetchResult = Result<Fetched, FetchFailed>;
 
 /// The parameters of one fetch.
 #[derive(Debug, Clone, Copy)]
@@ -255,7 +212,6 @@ pub struct Shared {
     workers: BodyWorkers,
     /// The budget of each upstream for large bodies.
     body_bytes: u64,
-    #[doc(hidden)]
     pub tokens: Arc<TokenExchange>,
     /// By upstream name.
     allowances: Arc<Mutex<BTreeMap<String, Arc<CallAllowance>>>>,
@@ -289,14 +245,11 @@ pub struct Upstream {
     http: Option<Arc<Http>>,
     has_notifications: AtomicBool,
     /// A reload builds a new upstream, and so forgets what the old policies lost.
-    #[doc(hidden)]
     pub no_store: NoStoreTracker,
     /// As configured, in calls.
     limits: Limits,
     share: Arc<Mutex<LimitShare>>,
-    #[doc(hidden)]
     pub allowance: Arc<CallAllowance>,
-    #[doc(hidden)]
     pub tokens: Arc<TokenExchange>,
 }
 
@@ -382,7 +335,6 @@ impl Shared {
     }
 
     /// Lowers each upstream's budget for large bodies to `bytes`.
-    #[doc(hidden)]
     pub fn with_body_bytes(self, bytes: usize) -> Self {
         Self {
             body_bytes: self.body_bytes.min(bytes as u64),
@@ -395,7 +347,6 @@ impl Shared {
     }
 
     /// Returns a copy for a configuration reload, which reads the system's root certificates again.
-    #[doc(hidden)]
     pub fn for_reload(&self) -> Self {
         Self {
             system_roots: SystemRoots::default(),
@@ -403,7 +354,6 @@ impl Shared {
         }
     }
 
-    #[doc(hidden)]
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
@@ -441,7 +391,7 @@ impl Upstream {
             _ => (kind.build(parts)?, None),
         };
         let result_tags = match spec {
-            Spec::Postgres(spec) => spec.server.result_tags.clone(),
+            Spec::Postgres(spec) => spec.result_tags.clone(),
             _ => None,
         };
         Ok(Self {
@@ -470,29 +420,24 @@ impl Upstream {
     }
 
     /// Returns this node's share of [`Self::limits`].
-    #[doc(hidden)]
     pub fn own_limits(&self) -> Limits {
         self.share().of(self.limits).in_keys()
     }
 
     /// Returns whether a rate limit applies to batches, which [`Self::limits`] does not show.
-    #[doc(hidden)]
     pub fn has_paced_batches(&self) -> bool {
         self.limits.batch.keys > 1 && self.limits.rate.is_some()
     }
 
     /// Returns the limit per minute or hour, counted in calls.
-    #[doc(hidden)]
     pub fn quota(&self) -> Option<CallQuota> {
         self.limits.rate?.quota
     }
 
-    #[doc(hidden)]
     pub fn share(&self) -> LimitShare {
         *self.share.lock()
     }
 
-    #[doc(hidden)]
     pub fn set_share(&self, share: LimitShare) {
         *self.share.lock() = share;
     }
@@ -502,19 +447,16 @@ impl Upstream {
         &self.name
     }
 
-    #[doc(hidden)]
     pub fn http(&self) -> Option<&Arc<Http>> {
         self.http.as_ref()
     }
 
     /// See [`Source::span`].
-    #[doc(hidden)]
     pub fn span(&self) -> Span {
         self.source.span(&self.name)
     }
 
     /// See [`Source::events`].
-    #[doc(hidden)]
     pub fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         let events = self.source.events()?;
         self.has_notifications.store(true, Ordering::Relaxed);
@@ -522,55 +464,42 @@ impl Upstream {
     }
 
     /// Returns whether this node has subscribed to the upstream's change notifications.
-    #[doc(hidden)]
     pub fn has_notifications(&self) -> bool {
         self.has_notifications.load(Ordering::Relaxed)
     }
 
     /// See [`Source::notification_problem`].
-    #[doc(hidden)]
     pub fn notification_problem(&self) -> Option<String> {
         self.source.notification_problem()
     }
 
     /// See [`Source::lagging_calls`].
-    #[doc(hidden)]
     pub fn lagging_calls(&self) -> u64 {
         self.source.lagging_calls()
     }
 
     /// See [`Source::standby_misses`].
-    #[doc(hidden)]
     pub fn standby_misses(&self) -> Option<u64> {
         self.source.standby_misses()
     }
 
     /// Returns the settings of a query that takes tags from its result.
-    #[doc(hidden)]
     pub fn result_tags(&self) -> Option<&ResultTags> {
         self.result_tags.as_ref()
     }
 
     /// See [`Source::take_batched_fetches`].
-    #[doc(hidden)]
     pub fn take_batched_fetches(&self) -> u64 {
         self.source.take_batched_fetches()
     }
 
     /// See [`Source::cut_backoff_short`].
-    #[doc(hidden)]
     pub fn cut_backoff_short(&self) {
         self.source.cut_backoff_short();
     }
 
-    /// See [`Source::fetch_with_directives`].
-    #[doc(hidden)]
-    pub async fn fetch_with_directives(&self, params: FetchParams<'_>) -> FetchResult {
-        self.source.fetch_with_directives(params).await
-    }
-
     /// See [`Source::fetch`].
-    pub async fn fetch(&self, params: FetchParams<'_>) -> Result<Fetched, FetchFailed> {
+    pub async fn fetch(&self, params: FetchParams<'_>) -> FetchResult {
         self.source.fetch(params).await
     }
 }

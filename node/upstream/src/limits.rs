@@ -40,7 +40,6 @@ impl Batch {
         wait: Duration::ZERO,
     };
     /// An explicit `batch_size: 1`: one call per key, which may have the form of a batch.
-    #[doc(hidden)]
     pub const OF_ONE: Self = Self {
         keys: 1,
         wait: Self::WAIT,
@@ -108,17 +107,6 @@ impl LimitShare {
         let interval = rate.interval.saturating_mul(self.shards) / self.led;
         Rate { interval, ..rate }
     }
-
-    /// Returns a quota that spaces this share of the calls evenly, within a tenth of a second.
-    pub fn of_quota(self, quota: CallQuota) -> CallQuota {
-        let period_ms = quota.period_ms.saturating_mul(self.shards.into()) / u64::from(self.led);
-        let burst = quota.calls.saturating_mul(100) / period_ms.max(1);
-        CallQuota {
-            calls: quota.calls,
-            period_ms,
-            burst: burst.max(1),
-        }
-    }
 }
 
 /// Limits concurrent calls to a share that may change. A smaller share makes each call take more of
@@ -183,7 +171,6 @@ impl BreakerSettings {
 pub struct Rate {
     interval: Duration,
     /// Set for a limit per minute or hour, whose calls are reserved instead of paced by each node.
-    #[doc(hidden)]
     pub quota: Option<CallQuota>,
 }
 

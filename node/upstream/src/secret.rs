@@ -22,7 +22,6 @@ impl Secret {
 
     /// Creates a secret from a line of a file. Spaces around a token are an accident of editing,
     /// but those around a password belong to it.
-    #[doc(hidden)]
     pub fn from_line(line: &str) -> Self {
         Self {
             token: line.trim_ascii().to_owned(),
@@ -37,13 +36,11 @@ impl Secret {
     }
 
     /// Like [`Self::expose`], for a password or a key, which may begin or end with a space.
-    #[doc(hidden)]
     pub fn expose_password(&self) -> &str {
         &self.password
     }
 
     /// Returns whether its file has spaces around it, which only a password keeps.
-    #[doc(hidden)]
     pub fn is_padded(&self) -> bool {
         self.token.len() != self.password.len()
     }

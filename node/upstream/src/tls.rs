@@ -12,7 +12,6 @@ use rustls::{ClientConfig, RootCertStore, crypto::ring::default_provider};
 
 /// The system's root certificates, loaded on first use and shared by all upstreams.
 #[derive(Debug, Clone, Default)]
-#[doc(hidden)]
 pub struct SystemRoots(Arc<OnceLock<Arc<RootCertStore>>>);
 
 /// The TLS configuration of one upstream.
@@ -67,7 +66,6 @@ impl Tls {
         }
     }
 
-    #[doc(hidden)]
     pub fn client(&self, system: &SystemRoots) -> Result<ClientConfig, rustls::Error> {
         let roots = self.roots.clone().unwrap_or_else(|| system.get());
         let builder = ClientConfig::builder_with_provider(default_provider().into())

@@ -14,7 +14,7 @@ use crate::{
     },
     upstream::{
         http::auth::{
-            AuthSpec, AwsAuth,
+            AuthSpec,
             hawk::{Hawk, ResponseSigning},
             oauth2::{OAuth2, SecretIn},
         },
@@ -37,22 +37,22 @@ pub(in crate::config) const OAUTH2: SectionKeys = SectionKeys::new(&[
 pub(in crate::config) const HAWK: SectionKeys =
     SectionKeys::new(&["id", "key", "algorithm", "verify"]);
 
-/// Returns at most one scheme, and none if the section is absent or invalid.
+/// Returns `None` if the section is absent or invalid.
 pub(super) fn auth(
     http: &mut Fields<'_>,
     secrets: &DeclaredSecrets,
     tls: &Tls,
-) -> (Option<AuthSpec>, Option<AwsAuth>) {
+) -> Option<AuthSpec> {
     if !http.has("auth") {
-        return (None, None);
+        return None;
     }
     let mut auth = http.section("auth", &AUTH);
-    let spec = match (auth.has("oauth2"), auth.has("hawk"), auth.has("aws")) {
+    match (auth.has("oauth2"), auth.has("hawk"), auth.has("aws")) {
         (true, false, false) => {
             oauth2(auth.section("oauth2", &OAUTH2), secrets, tls).map(AuthSpec::OAuth2)
         }
         (false, true, false) => hawk(auth.section("hawk", &HAWK), secrets).map(AuthSpec::Hawk),
-        (false, false, true) => return (None, aws(auth.section("aws", &AWS), secrets)),
+        (false, false, true) => aws(auth.section("aws", &AWS), secrets).map(AuthSpec::Aws),
         _ if auth.is_section => {
             let reason = format!(
                 "`{}` needs exactly one of `oauth2`, `hawk` and `aws`",
@@ -62,8 +62,7 @@ pub(super) fn auth(
             None
         }
         _ => None,
-    };
-    (spec, None)
+    }
 }
 
 pub(super) fn fixed_url(text: &str) -> Result<Url, String> {
@@ -122,20 +121,16 @@ fn oauth2(mut fields: Fields<'_>, secrets: &DeclaredSecrets, tls: &Tls) -> Optio
     let is_shared = fields.boolean("share_token").unwrap_or(true);
     let mut text = |key| fields.text(key).map(|set| set.value);
     let (scope, audience) = (text("scope"), text("audience"));
-    let auth = OAuth2 {
+    Some(OAuth2 {
         token_url: token_url?,
         client_id: client_id?,
         client_secret: client_secret?,
         secret_in: secret_in.unwrap_or(SecretIn::Header),
         scope,
         audience,
-    };
-    let auth = if is_shared { auth } else { auth.unshared() };
-    Some(
-        resources
-            .iter()
-            .fold(auth, |auth, resource| auth.with_resource(&resource.value)),
-    )
+        resources: resources.into_iter().map(|set| set.value).collect(),
+        is_shared,
+    })
 }
 
 fn hawk(mut fields: Fields<'_>, secrets: &DeclaredSecrets) -> Option<Hawk> {

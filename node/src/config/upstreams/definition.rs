@@ -125,3 +125,62 @@ fn without_secret_names(text: &str) -> String {
     }
     plain
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::config::{Config, Overrides};
+
+    /// The fingerprints that release 0.1.4 stores. Any other would outdate every fetched value.
+    #[test]
+    fn stored_fingerprints_do_not_change() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("holdfastd.yaml");
+        for (upstream, expected) in [
+            ("http: {url: 'http://127.0.0.1:18471/{1}'}", 0x9a5a_1ce7),
+            (
+                "http: {endpoints: [{url: 'http://b/{1}', region: us}, {url: 'http://a/{1}'}], proxy: 'http://p:1', fail_if: [/error], select: [a, b], headers: {X-Key: '${secret:s}'}}",
+                0x956b_193e,
+            ),
+            (
+                "http: {url: 'http://h/{key}', auth: {oauth2: {token_url: 'http://i/', client_id: c, client_secret: '${secret:s}', scope: read, resource: [r], share_token: false}}}",
+                0x83c1_9708,
+            ),
+            (
+                "http: {url: 'http://h/{1}', auth: {aws: {region: eu-west-1, access_key_id: id, secret_access_key: '${secret:s}'}}}",
+                0x79f3_6921,
+            ),
+            ("source_id: users, http: {url: 'http://h/{1}'}", 0x92d5_1c7d),
+            (
+                "grpc: {url: 'http://h:1', metadata: {tenant: a}}",
+                0xfe00_85be,
+            ),
+            (
+                "file: {path: '/srv/flags/{1}', content_type: text/plain, close_timeout: 5s}",
+                0x384b_e1ef,
+            ),
+            ("redis: {url: 'redis://h/0', ttl: ignore}", 0x3949_1643),
+            (
+                "postgres: {url: 'postgres://u@localhost/db?port=1&connect_timeout=1', query: 'SELECT $1', tags_column: t, listen_tags: c}",
+                0x292a_a212,
+            ),
+            (
+                "heroku: {app: '{1}', token: '${secret:s}', config_vars: [A]}",
+                0x6471_28b3,
+            ),
+        ] {
+            let yaml = format!(
+                "secrets: {{s: {{env: S}}}}\nupstreams: {{u: {{{upstream}}}}}\npolicies: [{{match: 'k/*', upstream: u}}]\n"
+            );
+            std::fs::write(&file, yaml).unwrap();
+            let environment = [("S".into(), "secret".into())];
+            let config = Config::load(Some(&file), environment, &Overrides::default()).unwrap();
+            let (_, source) = config.policies.sourced(b"k/7");
+            let expected: u32 = expected;
+            assert_eq!(
+                format!("{source:?}"),
+                format!("SourceHash({expected})"),
+                "{upstream}"
+            );
+        }
+    }
+}

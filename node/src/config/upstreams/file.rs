@@ -27,10 +27,9 @@ fn read(mut file: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let path = file.parsed("path", PathTemplate::parse);
     let content_type = file.parsed("content_type", content_type);
     let close_timeout = file.duration("close_timeout", Duration::ZERO..=CLOSE_TIMEOUT_MAX);
-    let mut path = path?.value;
-    path.close_timeout = close_timeout;
     Some(Spec::File(FileSpec {
-        path,
+        path: path?.value,
+        close_timeout: close_timeout.unwrap_or(FileSpec::CLOSE_TIMEOUT),
         content_type: content_type.map(|set| set.value),
         bounds: context.bounds,
     }))

@@ -67,12 +67,12 @@ fn read(mut heroku: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
         let template = TextTemplate::parse(&text).ok()?;
         Some((name.to_owned(), template))
     });
-    let spec = HttpSpec {
+    Some(Spec::Http(Box::new(HttpSpec {
         kind: KIND.name,
         headers: headers.collect(),
         select,
+        proxy,
         bounds: context.bounds,
         ..HttpSpec::new(url?)
-    };
-    Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
+    })))
 }

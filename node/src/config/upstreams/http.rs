@@ -19,8 +19,8 @@ use crate::{
     },
     upstream::{
         Pointer, Spec,
-        http::{HttpSpec, Unframed, Verb, is_valid_host},
-        template::{BodyTemplate, EndpointRegion, ProxyUrl, TextTemplate, UrlTemplate},
+        http::{Endpoint, EndpointRegion, HttpSpec, Unframed, Verb, is_valid_host},
+        template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate},
     },
 };
 
@@ -54,8 +54,8 @@ const HEADERS_MAX: usize = 64;
 const FAIL_IF_MAX: usize = 16;
 
 fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
-    let urls = urls(&mut http, context);
-    let socket = socket(&mut http, urls.as_ref().map_or(0, Vec::len));
+    let endpoints = endpoints(&mut http, context);
+    let socket = socket(&mut http, endpoints.as_ref().map_or(0, Vec::len));
     if socket.is_some() && http.has("proxy") {
         let place = http.place_of("proxy");
         http.report(&place, "proxy", "cannot be combined with `unix`");
@@ -75,9 +75,9 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
         http.problems.add(&headers_place, reason);
     }
     let auth_place = http.place_of("auth");
-    let (auth, aws) = auth(&mut http, context.secrets, &tls);
+    let auth = auth(&mut http, context.secrets, &tls);
     let has_header = |(name, _): &(String, _)| name.eq_ignore_ascii_case("authorization");
-    if (auth.is_some() || aws.is_some()) && headers.iter().any(has_header) {
+    if auth.is_some() && headers.iter().any(has_header) {
         let reason =
             "sets the `authorization` header, which is also in `headers`; remove one of them";
         http.report(&auth_place, "auth", reason);
@@ -89,23 +89,23 @@ fn read(mut http: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec> {
     let unframed = http.choice("unframed", &choices);
     let redirects = redirects(&mut http);
     let fail_if = fail_if(&mut http);
-    let spec = HttpSpec {
+    Some(Spec::Http(Box::new(HttpSpec {
         kind: KIND.name,
-        urls: urls?,
+        endpoints: endpoints?,
+        proxy,
         verb,
         headers,
         auth,
         pointer: pointer.map(|set| set.value),
         select,
+        fail_if,
         accept_status,
         unframed: unframed.unwrap_or(Unframed::Allow),
         redirects,
         socket,
         tls,
         bounds: context.bounds,
-    };
-    let spec = spec.with_fail_if(fail_if.as_deref()).with_aws(aws);
-    Some(Spec::Http(Box::new(spec.with_proxy(proxy.as_ref()))))
+    })))
 }
 
 pub(super) fn proxy(fields: &mut Fields<'_>, secrets: &DeclaredSecrets) -> Option<ProxyUrl> {
@@ -124,8 +124,8 @@ fn url_template(
     Some(url)
 }
 
-/// Returns the URLs in the order to try them, those in this node's region first.
-fn urls(http: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<Vec<UrlTemplate>> {
+/// Returns the endpoints in the order to try them, those in this node's region first.
+fn endpoints(http: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<Vec<Endpoint>> {
     let (place, upstream, region) = (&context.place, context.upstream, context.region);
     let (had_url, endpoints) = (http.has("url"), http.list("endpoints"));
     let url = url_template(http, context.secrets);
@@ -139,7 +139,7 @@ fn urls(http: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<Vec<UrlT
         http.problems.add(place, reason);
     }
     if had_url {
-        return Some(vec![url?.value]);
+        return Some(vec![url?.value.into()]);
     }
     let name = http.full("endpoints");
     let mut urls = Vec::new();
@@ -153,9 +153,11 @@ fn urls(http: &mut Fields<'_>, context: &UpstreamContext<'_>) -> Option<Vec<UrlT
             is_local: name.value == region,
             name: name.value,
         });
-        if let Some(mut url) = url_template(&mut endpoint, context.secrets) {
-            url.value.region = region;
-            urls.push(url.value);
+        if let Some(url) = url_template(&mut endpoint, context.secrets) {
+            urls.push(Endpoint {
+                url: url.value,
+                region,
+            });
         }
     }
     urls.sort_by_key(|url| url.region.as_ref().is_none_or(|region| !region.is_local));

@@ -81,17 +81,17 @@ fn read(mut postgres: Fields<'_>, context: &UpstreamContext<'_>) -> Option<Spec>
     let statements = [Some(&query), version_query.as_ref()];
     let params = params(&mut postgres, statements.into_iter().flatten(), context)?;
     Some(Spec::Postgres(Box::new(PostgresSpec {
-        server: server?.value.with_result_tags(result_tags).with_listening(
-            listen_server.map(|set| set.value),
-            listen_tags.map(|set| set.value),
-        ),
+        server: server?.value,
         password,
         tls,
         query: query.value,
         params,
         result: result.unwrap_or(Shape::Rows),
+        result_tags,
         version_query: version_query.map(|set| set.value),
         listen: listen.map(|set| set.value),
+        listen_tags: listen_tags.map(|set| set.value),
+        listen_server: listen_server.map(|set| set.value),
         bounds: context.bounds,
     })))
 }

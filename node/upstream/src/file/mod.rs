@@ -38,8 +38,8 @@ use self::{
     writers::Writers,
 };
 use super::{
-    Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, FetchParams, Fetched,
-    InvalidUpstream, Kind, Parts, Source,
+    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Fetched, InvalidUpstream, Kind,
+    Parts, Source, UpstreamEvent,
     bodies::{BodyBudget, BodyWorkers, UNBUDGETED_BYTES},
     body,
     template::PathTemplate,
@@ -58,7 +58,6 @@ const CONTENT_TYPES: [(&str, &str); 7] = [
 /// A file can change twice within one tick of the file system's clock and keep its stamp. A file
 /// younger than this therefore gets no validators, so the next fetch reads it again.
 const RECENT_MS: u64 = 2_000;
-const CLOSE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How often a fetch looks whether the writer has finished.
 const WRITER_POLL: Duration = Duration::from_millis(25);
 
@@ -68,6 +67,8 @@ pub struct FileSpec {
     pub path: PathTemplate,
     /// Defaults to a type derived from the file extension.
     pub content_type: Option<String>,
+    /// How long to wait for the writer of a file to close it.
+    pub close_timeout: Duration,
     pub bounds: Bounds,
 }
 
@@ -103,6 +104,10 @@ struct FileStamp {
     changed_ns: i128,
 }
 
+impl FileSpec {
+    pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+}
+
 impl Kind for FileSpec {
     fn name(&self) -> &'static str {
         "file"
@@ -118,11 +123,10 @@ impl Kind for FileSpec {
 
     fn build(&self, parts: Parts<'_>) -> Result<Arc<dyn Source>, InvalidUpstream> {
         beneath::check_support().map_err(InvalidFile::NoOpenat2)?;
-        let close_timeout = self.path.close_timeout.unwrap_or(CLOSE_TIMEOUT_DEFAULT);
         Ok(Arc::new(FileSource {
             spec: self.clone(),
             tracked: Arc::default(),
-            writers: Arc::new(Writers::new(close_timeout, parts.shared.clock.clone())),
+            writers: Arc::new(Writers::new(self.close_timeout, parts.shared.clock.clone())),
             threads: Arc::new(Semaphore::new(parts.limits.max_concurrent)),
             budget: parts.shared.body_budget(),
             workers: parts.shared.workers.clone(),
@@ -156,6 +160,7 @@ impl FileSource {
         };
         Ok(Fetched {
             content,
+            http_directives: None,
             said: CacheDirectives::default(),
             validators: (!self.is_recent(&stamp)).then_some(validators),
         })
@@ -263,18 +268,14 @@ impl Source for FileSource {
         })
     }
 
-    fn changes(&self) -> Option<BoxStream<'static, Key>> {
+    /// Only files that this instance has fetched are watched, so revalidation also restores watches.
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         let directory = self.spec.path.directory().to_owned();
         let (tracked, writers) = (self.tracked.clone(), self.writers.clone());
         // The watcher starts when the stream is first polled.
         let changes = stream::once(async move { changes::of(directory, tracked, writers) });
-        Some(changes.flatten().boxed())
-    }
-
-    /// Only files that this instance has fetched are watched, so revalidation also restores watches.
-    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        let changes = self.changes()?.map(ChangeEvent::Changed);
-        let subscribed = stream::iter([ChangeEvent::Subscribed]);
+        let changes = changes.flatten().map(UpstreamEvent::Changed);
+        let subscribed = stream::iter([UpstreamEvent::Subscribed]);
         Some(subscribed.chain(changes).boxed())
     }
 }

@@ -69,6 +69,7 @@ impl KeyRequest {
         let etag = Some(response.etag).filter(|etag| (1..=ETAG_BYTES_MAX).contains(&etag.len()));
         Ok(Fetched {
             content,
+            http_directives: None,
             said: CacheDirectives {
                 lifetime: response.ttl.map(duration),
                 stale_while_revalidate: response.stale_while_revalidate.map(duration),

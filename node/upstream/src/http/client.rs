@@ -93,14 +93,13 @@ impl Client {
     }
 
     /// Sends a request that must not be repeated, on a connection that the origin cannot be about to close as
-    /// idle: a new one or, with `may_reuse`, one that has just answered.
+    /// idle: a new one, or one that has just answered.
     pub(super) async fn send_once(
         &self,
         request: &OriginRequest,
         upload: Option<&Upload>,
-        may_reuse: bool,
     ) -> Result<OpenResponse, FetchFailed> {
-        self.checked(Box::pin(self.try_to_send_once(request, upload, may_reuse)).await)
+        self.checked(Box::pin(self.try_to_send_once(request, upload)).await)
     }
 
     fn checked(
@@ -150,7 +149,6 @@ impl Client {
         &self,
         request: &OriginRequest,
         upload: Option<&Upload>,
-        may_reuse: bool,
     ) -> Result<OpenResponse, RequestError> {
         let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
         let policy = &AddressPolicy::Configured;
@@ -161,8 +159,7 @@ impl Client {
                 own.is_http2() || own.has_repeated_write || idle_for >= UNANNOUNCED_CLOSE_MAX;
             is_proven && idle_for < WRITE_IDLE_MAX
         };
-        if may_reuse && let Some(mut used) = self.pool.take(&origin, policy, stays_open, now).await
-        {
+        if let Some(mut used) = self.pool.take(&origin, policy, stays_open, now).await {
             used.has_repeated_write = true;
             let wire = request.to_send(used.is_http2(), self.dialer.forwarding_proxy(&origin));
             match used.send(wire.ok_or(RequestError::Url)?, upload).await {

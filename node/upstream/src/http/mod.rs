@@ -11,13 +11,11 @@
 //! scheme, host or port other than the template's.
 
 pub mod auth;
-#[doc(hidden)]
 pub mod reverse;
 
 mod client;
 pub(super) mod connection;
 pub(super) mod dial;
-#[doc(hidden)]
 pub mod freshness;
 mod headers;
 mod origin;
@@ -56,10 +54,8 @@ use tracing::{Span, field};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(super) use self::headers::USER_AGENT;
-#[doc(hidden)]
-pub use self::headers::is_valid_host;
 use self::{
-    auth::{Auth, Credentials},
+    auth::{Auth, AuthSpec, Credentials},
     client::{Client, OpenResponse},
     dial::Dialer,
     freshness::ExchangeTimes,
@@ -72,8 +68,9 @@ use self::{
     reverse::ConfiguredCredentials,
 };
 pub use self::{
+    headers::is_valid_host,
     redirect::OwnListeners,
-    spec::{HttpSpec, Unframed, Verb},
+    spec::{Endpoint, EndpointRegion, HttpSpec, Unframed, Verb},
 };
 pub use super::tls::Tls;
 use super::{
@@ -103,13 +100,13 @@ pub struct Http {
     spec: Arc<HttpSpec>,
     headers: HeaderTemplates,
     auth: Option<Auth>,
-    /// Hash of the settings other than the URL. It is stored, so their `Debug` output must not change.
+    /// Hash of the settings other than the URL. It is stored with validators, so a change in their
+    /// `Debug` output costs one full fetch of every value.
     config_hash: u64,
     secrets: Arc<Secrets>,
     client: Arc<Client>,
     /// For fetches with a caller's own credentials. It presents no client certificate.
     callers_client: Arc<Client>,
-    #[doc(hidden)]
     pub credentials: ConfiguredCredentials,
     workers: BodyWorkers,
     own_listeners: OwnListeners,
@@ -162,7 +159,7 @@ impl Http {
         } = parts;
         let headers = HeaderTemplates::check(&spec.headers, secrets)?;
         let in_body = spec.verb.body().into_iter().flat_map(BodyTemplate::secrets);
-        for name in in_body.chain(spec.urls.iter().flat_map(UrlTemplate::secrets)) {
+        for name in in_body.chain(spec.urls().flat_map(UrlTemplate::secrets)) {
             auth::secret(name, secrets)?;
         }
         if let Some(field) = headers::repeated(spec.select.iter()) {
@@ -180,9 +177,13 @@ impl Http {
             auth,
             pointer,
             select,
+            fail_if,
             ..
         } = &spec;
-        let fail_if = spec.fail_if();
+        // AWS keys only admit a request. The other schemes may choose what it returns.
+        let auth = auth
+            .as_ref()
+            .filter(|auth| !matches!(auth, AuthSpec::Aws(_)));
         let settings =
             format!("{VALIDATORS_VERSION} {sent:?} {auth:?} {select:?} {pointer:?} {fail_if:?}");
         Ok(Self {
@@ -198,7 +199,7 @@ impl Http {
             client: Client::new(name, dialer, limits.max_concurrent, shared).into(),
             workers: shared.workers.clone(),
             own_listeners: shared.own_listeners.clone(),
-            down_until: spec.urls.iter().map(|_| AtomicU64::new(0)).collect(),
+            down_until: spec.urls().map(|_| AtomicU64::new(0)).collect(),
             clock: clock.clone(),
             spec: Arc::new(spec),
         })
@@ -240,9 +241,8 @@ impl Http {
     }
 
     /// Returns whether a fetch that fails may succeed at another URL.
-    #[doc(hidden)]
     pub fn has_alternative_urls(&self) -> bool {
-        self.spec.urls.len() > 1
+        self.spec.endpoints.len() > 1
     }
 
     /// Returns the positions of the URLs, those that failed recently last.
@@ -253,9 +253,9 @@ impl Http {
     /// Like [`Self::endpoints`], but prefers those of `region`.
     fn endpoints_from(&self, region: Option<&str>) -> SmallVec<[usize; 2]> {
         let now = self.clock.monotonic_ms();
-        let mut places: SmallVec<[usize; 2]> = (0..self.spec.urls.len()).collect();
+        let mut places: SmallVec<[usize; 2]> = (0..self.spec.endpoints.len()).collect();
         places.sort_by_cached_key(|&place| {
-            let own = self.spec.urls[place].region.as_ref();
+            let own = self.spec.endpoints[place].region.as_ref();
             let is_down = self.down_until[place].load(Ordering::Relaxed) > now;
             let is_elsewhere = region.is_some_and(|name| own.is_none_or(|own| own.name != name));
             (is_down, is_elsewhere)
@@ -476,12 +476,13 @@ impl Http {
         let fetched = |content| Fetched {
             content,
             said: caching,
+            http_directives: directives,
             validators,
         };
         if is_conditional && response.status() == StatusCode::NOT_MODIFIED {
             check()?;
             self.client.drain((response, connection)).await;
-            return Ok((fetched(Content::Unchanged), directives));
+            return Ok(fetched(Content::Unchanged));
         }
         let body_info = match response::check_head(&response, &self.spec, &self.clock) {
             Ok(body_info) => body_info,
@@ -571,7 +572,7 @@ impl Http {
             })
         };
         match self.workers.run(work_bytes, work).await {
-            Ok(Ok(value)) => Ok((fetched(Content::Value(value)), directives)),
+            Ok(Ok(value)) => Ok(fetched(Content::Value(value))),
             Ok(Err((class, cause))) => Err(failure(class, cause)),
             Err(error) => {
                 tracing::error!(
@@ -586,15 +587,11 @@ impl Http {
 }
 
 impl Source for Http {
-    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
-        Box::pin(async move { Ok(self.fetch_with_directives(params).await?.0) })
-    }
-
-    fn fetch_with_directives<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult> {
+    fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
             let fetched = self
                 .with_failover(self.auth.as_ref(), |place| {
-                    self.fetch_url(&self.spec.urls[place], &params)
+                    self.fetch_url(&self.spec.endpoints[place].url, &params)
                 })
                 .await;
             if let Err(failed) = &fetched {

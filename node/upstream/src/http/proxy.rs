@@ -46,7 +46,7 @@ pub(super) enum ProxyError {
 impl Proxy {
     /// Returns the proxy that `spec` names, if any.
     pub(super) fn of(spec: &HttpSpec, secrets: &Secrets) -> Result<Option<Self>, InvalidHttp> {
-        let Some(url) = spec.proxy() else {
+        let Some(url) = &spec.proxy else {
             return Ok(None);
         };
         let password = match &url.password_secret {

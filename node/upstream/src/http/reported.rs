@@ -8,7 +8,7 @@ use crate::body;
 /// Returns the cause of the failure if `body` reports an error. A body that is not JSON reports
 /// none, whatever its content type.
 pub(super) fn error(spec: &HttpSpec, body: &Bytes) -> Option<String> {
-    let fail_if = spec.fail_if();
+    let fail_if = spec.fail_if.as_deref();
     if fail_if.map_or(!matches!(spec.verb, Verb::Post(_)), |pointers| {
         pointers.is_empty()
     }) {

@@ -34,7 +34,7 @@ pub(super) fn check_head<B: http_body::Body>(
     if !spec.accept_status.contains(&status) {
         let delay = retry_after(status, headers, clock.wall_ms());
         let failed = FetchFailed::from_status(status.as_u16().into(), delay);
-        if spec.proxy().is_some() {
+        if spec.proxy.is_some() {
             // A proxy's own errors look like the origin's: tinyproxy rejects a password with 401.
             let cause =
                 format!("status {status} from the upstream or, without TLS, from its proxy");

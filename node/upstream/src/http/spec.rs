@@ -5,10 +5,7 @@ use std::{path::PathBuf, sync::Arc};
 use http::{Method, StatusCode};
 use url::Host;
 
-use super::{
-    Http,
-    auth::{AuthSpec, AwsAuth},
-};
+use super::{Http, auth::AuthSpec};
 use crate::{
     Bounds, InvalidUpstream, Kind, Parts, Pointer, Source,
     template::{BodyTemplate, ProxyUrl, TextTemplate, UrlTemplate},
@@ -19,8 +16,10 @@ use crate::{
 pub struct HttpSpec {
     /// The kind's name in the configuration: `http`, or a kind built on it.
     pub kind: &'static str,
-    /// URLs in order of preference. Later ones are fallbacks.
-    pub urls: Vec<UrlTemplate>,
+    /// In order of preference. Later ones are fallbacks.
+    pub endpoints: Vec<Endpoint>,
+    /// The forward proxy for the endpoints and the token issuer.
+    pub proxy: Option<ProxyUrl>,
     pub verb: Verb,
     pub headers: Vec<(String, TextTemplate)>,
     pub auth: Option<AuthSpec>,
@@ -28,6 +27,8 @@ pub struct HttpSpec {
     pub pointer: Option<Pointer>,
     /// The JSON fields to keep; empty keeps all.
     pub select: Vec<String>,
+    /// Where responses report errors. `None` is the default rule.
+    pub fail_if: Option<Vec<Pointer>>,
     /// Statuses whose body is a value.
     pub accept_status: Vec<StatusCode>,
     pub unframed: Unframed,
@@ -37,6 +38,20 @@ pub struct HttpSpec {
     pub socket: Option<PathBuf>,
     pub tls: Tls,
     pub bounds: Bounds,
+}
+
+/// One of the addresses that serve an upstream's data.
+#[derive(Debug, Clone)]
+pub struct Endpoint {
+    pub url: UrlTemplate,
+    pub region: Option<EndpointRegion>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndpointRegion {
+    pub name: String,
+    /// It is this node's region.
+    pub is_local: bool,
 }
 
 /// The request method and body. The request must be a read, because every refresh repeats it.
@@ -62,12 +77,14 @@ impl HttpSpec {
     pub fn new(url: UrlTemplate) -> Self {
         Self {
             kind: "http",
-            urls: vec![url],
+            endpoints: vec![url.into()],
+            proxy: None,
             verb: Verb::Get,
             headers: Vec::new(),
             auth: None,
             pointer: None,
             select: Vec::new(),
+            fail_if: None,
             accept_status: Self::ACCEPT_STATUS.to_vec(),
             unframed: Unframed::Allow,
             redirects: Vec::new(),
@@ -77,46 +94,15 @@ impl HttpSpec {
         }
     }
 
-    /// Routes all URLs and the token issuer through `proxy`. It is kept in the URLs because a new
-    /// field would break programs that build this struct with a literal.
-    #[doc(hidden)]
-    pub fn with_proxy(mut self, proxy: Option<&ProxyUrl>) -> Self {
-        for url in &mut self.urls {
-            url.proxy = proxy.cloned();
-        }
-        self
+    /// Returns the URL of each endpoint.
+    pub fn urls(&self) -> impl Iterator<Item = &UrlTemplate> {
+        self.endpoints.iter().map(|endpoint| &endpoint.url)
     }
+}
 
-    /// Sets where responses report errors. It is kept in the URLs for the same reason as the proxy.
-    #[doc(hidden)]
-    pub fn with_fail_if(mut self, pointers: Option<&[Pointer]>) -> Self {
-        for url in &mut self.urls {
-            url.fail_if = pointers.map(<[Pointer]>::to_vec);
-        }
-        self
-    }
-
-    /// Signs requests for AWS. It is kept in the URLs because [`AuthSpec`] cannot gain a variant.
-    #[doc(hidden)]
-    pub fn with_aws(mut self, aws: Option<AwsAuth>) -> Self {
-        let aws = aws.map(Arc::new);
-        for url in &mut self.urls {
-            url.aws.clone_from(&aws);
-        }
-        self
-    }
-
-    pub(super) fn aws(&self) -> Option<&AwsAuth> {
-        self.urls.iter().find_map(|url| url.aws.as_deref())
-    }
-
-    #[doc(hidden)]
-    pub fn fail_if(&self) -> Option<&[Pointer]> {
-        self.urls.iter().find_map(|url| url.fail_if.as_deref())
-    }
-
-    pub(super) fn proxy(&self) -> Option<&ProxyUrl> {
-        self.urls.iter().find_map(|url| url.proxy.as_ref())
+impl From<UrlTemplate> for Endpoint {
+    fn from(url: UrlTemplate) -> Self {
+        Self { url, region: None }
     }
 }
 
@@ -155,8 +141,9 @@ impl Kind for HttpSpec {
             .headers
             .iter()
             .map(|(name, template)| (format!("header `{name}`"), template.captures_max()));
-        let urls = self.urls.iter();
-        let urls = urls.map(|url| ("url".to_owned(), url.captures_max()));
+        let urls = self
+            .urls()
+            .map(|url| ("url".to_owned(), url.captures_max()));
         let body = self.verb.body().into_iter();
         let body = body.map(|body| ("body".to_owned(), body.captures_max()));
         urls.chain(headers).chain(body).collect()

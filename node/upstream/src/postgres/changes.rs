@@ -71,14 +71,13 @@ struct Subscription {
 impl Subscriber {
     /// Returns `None` if the upstream has no channel.
     pub(super) fn new(upstream: &str, spec: &PostgresSpec, routes: &Arc<Routes>) -> Option<Self> {
-        let server = &spec.server;
-        spec.listen.as_ref().or(server.listen_tags.as_ref())?;
-        let database = server.listen_options.as_deref().unwrap_or(&server.options);
+        spec.listen.as_ref().or(spec.listen_tags.as_ref())?;
+        let database = &spec.listen_server.as_ref().unwrap_or(&spec.server).0;
         Some(Self {
             upstream: upstream.to_owned(),
             database: database.clone().pinned_to_primary(),
             keys: spec.listen.clone(),
-            tags: server.listen_tags.clone(),
+            tags: spec.listen_tags.clone(),
             routes: routes.clone(),
             problem: ListenProblem::default(),
         })

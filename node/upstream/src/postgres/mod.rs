@@ -29,13 +29,18 @@ use std::{
 };
 
 use futures::{StreamExt, future::BoxFuture, stream::BoxStream};
-use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
+use holdfast_proto::{peer::Validators, v1::FailureClass};
 use http::HeaderMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(crate) use self::changes::Listener;
-#[doc(hidden)]
-pub use self::{changes::Subscriber, tags::ResultTags};
+pub use self::{
+    changes::Subscriber,
+    query::Shape,
+    server::{InvalidServer, Server},
+    statement::{InvalidStatement, Statement},
+    tags::ResultTags,
+};
 use self::{
     failure::CallError,
     parameters::TextParam,
@@ -44,14 +49,9 @@ use self::{
     sessions::{PooledSession, SessionPool},
     transaction::ReadTransaction,
 };
-pub use self::{
-    query::Shape,
-    server::{InvalidServer, Server},
-    statement::{InvalidStatement, Statement},
-};
 use super::{
-    Bounds, CacheDirectives, ChangeEvent, Content, FetchFailed, Fetched, InvalidUpstream, Kind,
-    Limits, Parts, Source, UpstreamEvent,
+    Bounds, CacheDirectives, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Limits, Parts,
+    Source, UpstreamEvent,
     batches::{BatchKey, BatchSource, Batches},
     secret::Secrets,
     template::{Refused, TextTemplate},
@@ -74,10 +74,15 @@ pub struct PostgresSpec {
     /// Templates for `$1`, `$2` …, one per statement parameter.
     pub params: Vec<TextTemplate>,
     pub result: Shape,
+    pub result_tags: Option<ResultTags>,
     /// A query whose result changes whenever the value does.
     pub version_query: Option<Statement>,
     /// The channel whose payloads are keys that have changed.
     pub listen: Option<String>,
+    /// The channel whose payloads are tags that have changed.
+    pub listen_tags: Option<String>,
+    /// Where to listen, if `server` is a transaction pooler or a standby.
+    pub listen_server: Option<Server>,
     pub bounds: Bounds,
 }
 
@@ -96,7 +101,8 @@ struct Postgres {
     params: Vec<TextTemplate>,
     query: Query,
     version_query: Option<Query>,
-    /// Hash of the server and queries. It is stored, so their `Debug` output must not change.
+    /// Hash of the server and queries. It is stored with versions, so a change in their
+    /// `Debug` output costs one full query for every value.
     config_hash: u64,
     subscriber: Option<Subscriber>,
     sessions: Arc<SessionPool>,
@@ -163,12 +169,12 @@ impl Postgres {
             standby_misses: AtomicU64::new(0),
         };
         let settings = (&spec.server, &spec.query, spec.result, &spec.version_query);
-        let tags = spec.server.result_tags.as_ref();
+        let tags = spec.result_tags.as_ref();
         let tags = tags.map(|tags| format!("{tags:?}")).unwrap_or_default();
         Ok(Self {
             name: parts.name.to_owned(),
             params: spec.params.clone(),
-            query: query(&spec.query, spec.result, spec.server.result_tags.clone()),
+            query: query(&spec.query, spec.result, spec.result_tags.clone()),
             version_query: spec
                 .version_query
                 .as_ref()
@@ -303,27 +309,6 @@ impl BatchSource for Postgres {
         })
     }
 
-    fn changes(&self) -> Option<BoxStream<'static, Key>> {
-        let keys = self.change_events()?.filter_map(|event| {
-            std::future::ready(match event {
-                ChangeEvent::Changed(key) => Some(key),
-                ChangeEvent::Subscribed => None,
-            })
-        });
-        Some(keys.boxed())
-    }
-
-    fn change_events(&self) -> Option<BoxStream<'static, ChangeEvent>> {
-        let events = self.events()?.filter_map(|event| {
-            std::future::ready(match event {
-                UpstreamEvent::Subscribed => Some(ChangeEvent::Subscribed),
-                UpstreamEvent::Changed(key) => Some(ChangeEvent::Changed(key)),
-                UpstreamEvent::TagChanged(_) => None,
-            })
-        });
-        Some(events.boxed())
-    }
-
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         let listener = Listener::new(vec![self.subscriber.clone()?]);
         Some(listener.events().map(|(_, event)| event).boxed())
@@ -359,6 +344,7 @@ impl KeyQuery<'_> {
     fn fetched(&self, content: Content) -> Fetched {
         Fetched {
             content,
+            http_directives: None,
             said: CacheDirectives::default(),
             validators: self.version.clone().map(|etag| Validators {
                 etag,

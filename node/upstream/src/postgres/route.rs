@@ -45,11 +45,11 @@ impl Routes {
             Dialer::new(spec, options, password.as_deref(), parts).map(Arc::new)
         };
         let primary = |options: &ConnectOptions| dialer(options.clone().pinned_to_primary());
-        let server = &spec.server;
-        let configured = dialer(server.options.clone())?;
-        let (main, direct, fallback) = if spec.listen.is_some() || server.listen_tags.is_some() {
-            let direct = server.listen_options.as_deref().map(primary).transpose()?;
-            (primary(&server.options)?, direct, Some(configured))
+        let server = &spec.server.0;
+        let configured = dialer(server.clone())?;
+        let (main, direct, fallback) = if spec.listen.is_some() || spec.listen_tags.is_some() {
+            let direct = spec.listen_server.as_ref().map(|direct| primary(&direct.0));
+            (primary(server)?, direct.transpose()?, Some(configured))
         } else {
             (configured, None, None)
         };
@@ -57,7 +57,7 @@ impl Routes {
             main,
             direct,
             fallback,
-            has_several_hosts: server.options.has_several_hosts(),
+            has_several_hosts: server.has_several_hosts(),
             has_subscribed: AtomicBool::new(false),
         })
     }

@@ -1,29 +1,13 @@
 //! The `url` of a PostgreSQL upstream: a libpq connection URL without a password, and with stricter
 //! TLS defaults than libpq's.
 
-use std::{fmt, path::PathBuf};
+use std::path::PathBuf;
 
 use holdfast_postgres::{ConnectOptions, SslMode, UrlError};
 
-use super::ResultTags;
-
 /// Connection options, without the password.
-#[derive(Clone)]
-pub struct Server {
-    pub(super) options: ConnectOptions,
-    /// Where to listen, if `options` name a transaction pooler or a standby.
-    pub(super) listen_options: Option<Box<ConnectOptions>>,
-    /// The channel whose payloads are tags that have changed.
-    pub(super) listen_tags: Option<String>,
-    pub(crate) result_tags: Option<ResultTags>,
-}
-
-/// A hash of this output is stored with each version, so it must not change.
-impl fmt::Debug for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Server").field(&self.options).finish()
-    }
-}
+#[derive(Debug, Clone)]
+pub struct Server(pub(super) ConnectOptions);
 
 /// Why a PostgreSQL URL is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -36,9 +20,6 @@ pub enum InvalidServer {
     NoUser,
     #[error("the URL has no host; expected postgres://user@host/database")]
     NoHost,
-    /// Kept for source compatibility. Unsupported options are named in [`Self::Malformed`].
-    #[error("the URL has an unsupported option")]
-    Option,
     #[error("`sslmode` must be disable, allow, prefer, require, verify-ca or verify-full")]
     Encryption,
     #[error("`sslmode=disable` and `tls` contradict each other")]
@@ -75,37 +56,12 @@ impl Server {
             }
             None => SslMode::VerifyFull,
         });
-        Ok(Self {
-            options,
-            listen_options: None,
-            listen_tags: None,
-            result_tags: None,
-        })
-    }
-
-    /// Adds the settings `listen_url` and `listen_tags`.
-    #[doc(hidden)]
-    pub fn with_listening(self, server: Option<Self>, listen_tags: Option<String>) -> Self {
-        Self {
-            listen_options: server.map(|server| Box::new(server.options)),
-            listen_tags,
-            ..self
-        }
-    }
-
-    /// Adds the settings `tags_column` and `overflow_tags`.
-    #[doc(hidden)]
-    pub fn with_result_tags(self, result_tags: Option<ResultTags>) -> Self {
-        Self {
-            result_tags,
-            ..self
-        }
+        Ok(Self(options))
     }
 
     /// Returns the certificate and key files that the URL names.
-    #[doc(hidden)]
     pub fn files(&self) -> &[PathBuf] {
-        &self.options.tls.files
+        &self.0.tls.files
     }
 }
 
@@ -115,7 +71,7 @@ mod tests {
 
     fn is_encrypted(url: &str, has_tls: bool) -> bool {
         let server = Server::parse(url, has_tls).unwrap_or_else(|error| panic!("{url}: {error}"));
-        server.options.tls.mode == Some(SslMode::VerifyFull)
+        server.0.tls.mode == Some(SslMode::VerifyFull)
     }
 
     #[test]

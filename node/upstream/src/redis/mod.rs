@@ -285,6 +285,7 @@ impl Redis {
                 body: Bytes::from(found.prefix),
                 content_type: String::new(),
             }),
+            http_directives: None,
             said: CacheDirectives {
                 ends_in,
                 ..CacheDirectives::default()

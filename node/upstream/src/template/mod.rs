@@ -15,15 +15,11 @@ mod body;
 mod path;
 mod proxy;
 
-use std::sync::Arc;
-
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use url::Url;
 
-#[doc(hidden)]
-pub use self::proxy::ProxyUrl;
-pub use self::{body::BodyTemplate, path::PathTemplate};
-use crate::{Pointer, http::auth::AwsAuth, secret::Secrets};
+pub use self::{body::BodyTemplate, path::PathTemplate, proxy::ProxyUrl};
+use crate::secret::Secrets;
 
 /// All but RFC 3986's unreserved characters.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
@@ -44,27 +40,6 @@ pub struct UrlTemplate {
     query: Vec<Part>,
     /// The origin that every filled URL must have.
     origin: url::Origin,
-    /// The forward proxy through which the URL is reached.
-    #[doc(hidden)]
-    pub proxy: Option<ProxyUrl>,
-    /// Where the URL's responses report errors. `None` is the default rule.
-    #[doc(hidden)]
-    pub fail_if: Option<Vec<Pointer>>,
-    /// How the URL's requests are signed for AWS.
-    #[doc(hidden)]
-    pub aws: Option<Arc<AwsAuth>>,
-    /// The region of the endpoint, if the configuration names one.
-    #[doc(hidden)]
-    pub region: Option<EndpointRegion>,
-}
-
-/// The region of one of an upstream's endpoints.
-#[doc(hidden)]
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EndpointRegion {
-    pub name: String,
-    /// It is this node's region.
-    pub is_local: bool,
 }
 
 /// A header's value or a tag, with placeholders anywhere.
@@ -188,10 +163,6 @@ impl UrlTemplate {
             path,
             query,
             origin,
-            proxy: None,
-            fail_if: None,
-            aws: None,
-            region: None,
         })
     }
 
@@ -208,7 +179,6 @@ impl UrlTemplate {
     }
 
     /// Returns whether the URL uses the key or a capture.
-    #[doc(hidden)]
     pub fn depends_on_key(&self) -> bool {
         self.path
             .iter()
@@ -227,7 +197,6 @@ impl UrlTemplate {
     }
 
     /// Builds the URL for a key. With `secrets`, the result must never be logged or stored.
-    #[doc(hidden)]
     pub fn fill_with(
         &self,
         key: &[u8],

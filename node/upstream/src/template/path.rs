@@ -7,7 +7,6 @@ use std::{
     ffi::OsString,
     os::unix::ffi::OsStringExt as _,
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use holdfast_proto::input::expand_home;
@@ -22,10 +21,6 @@ pub struct PathTemplate {
     /// The path up to the last `/` before the first placeholder.
     directory: PathBuf,
     below: Vec<Part>,
-    /// How long to wait for a file's writer. It is kept here because a new field of `FileSpec`
-    /// would break programs that build that struct with a literal.
-    #[doc(hidden)]
-    pub close_timeout: Option<Duration>,
 }
 
 impl PathTemplate {
@@ -57,11 +52,7 @@ impl PathTemplate {
             directory.push(before);
             *literal = after.to_owned();
         }
-        Ok(Self {
-            directory,
-            below,
-            close_timeout: None,
-        })
+        Ok(Self { directory, below })
     }
 
     /// Returns the directory that contains every filled path.

@@ -23,8 +23,6 @@ use http::{
 };
 use url::Url;
 
-#[doc(hidden)]
-pub use self::ResponseSigning as Answers;
 use super::secret;
 use crate::{
     Parts, body,

@@ -21,7 +21,6 @@ use http::{
 };
 
 #[cfg(any(test, fuzzing))]
-#[doc(hidden)]
 pub use self::aws::fuzz::aws_request;
 use self::{
     aws::AwsSigner,
@@ -29,7 +28,6 @@ use self::{
     oauth2::{OAuth2, TokenSource},
     token::Token,
 };
-#[doc(hidden)]
 pub use self::{
     aws::{AwsAuth, AwsKeys},
     exchange::{TokenExchange, TokenTransport},
@@ -48,6 +46,7 @@ use crate::{
 pub enum AuthSpec {
     OAuth2(OAuth2),
     Hawk(Hawk),
+    Aws(AwsAuth),
 }
 
 #[derive(Debug)]
@@ -66,13 +65,11 @@ pub(super) enum Credentials {
 
 impl Auth {
     pub(super) fn of(spec: &HttpSpec, parts: Parts<'_>) -> Result<Option<Self>, InvalidHttp> {
-        Ok(Some(match (&spec.auth, spec.aws()) {
-            (Some(AuthSpec::OAuth2(auth)), _) => {
-                Self::TokenSource(TokenSource::new(auth, spec, parts)?)
-            }
-            (Some(AuthSpec::Hawk(auth)), _) => Self::Signer(Arc::new(Signer::new(auth, parts)?)),
-            (None, Some(aws)) => Self::Aws(AwsSigner::new(aws, spec, parts)?.into()),
-            (None, None) => return Ok(None),
+        Ok(Some(match &spec.auth {
+            Some(AuthSpec::OAuth2(auth)) => Self::TokenSource(TokenSource::new(auth, spec, parts)?),
+            Some(AuthSpec::Hawk(auth)) => Self::Signer(Arc::new(Signer::new(auth, parts)?)),
+            Some(AuthSpec::Aws(auth)) => Self::Aws(AwsSigner::new(auth, spec, parts)?.into()),
+            None => return Ok(None),
         }))
     }
 

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use url::{
     Url,
-    form_urlencoded::{self, Serializer, byte_serialize},
+    form_urlencoded::{Serializer, byte_serialize},
 };
 
 use super::{
@@ -46,8 +46,6 @@ use crate::{
 const POLL_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// Rejections of a young token cause at most one poll of the other nodes in this time.
 const POLL_PAUSE: Duration = Duration::from_secs(1);
-/// The parameter in the fragment of `token_url` that turns sharing between nodes off.
-const UNSHARED: &str = "unshared";
 /// How long to wait for the body of an error response, which only adds detail.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Backoff after a failure. It doubles with each further failure.
@@ -65,6 +63,10 @@ pub struct OAuth2 {
     pub secret_in: SecretIn,
     pub scope: Option<String>,
     pub audience: Option<String>,
+    /// The `resource` parameters of token requests (RFC 8707).
+    pub resources: Vec<String>,
+    /// Whether the nodes of a cluster use one token, instead of one each.
+    pub is_shared: bool,
 }
 
 /// Where the token request carries the client credentials (RFC 6749 §2.3.1).
@@ -109,34 +111,6 @@ struct TokenCache {
     next_poll_at: Duration,
 }
 
-impl OAuth2 {
-    /// Adds a `resource` parameter to token requests (RFC 8707).
-    ///
-    /// It is kept in the fragment of `token_url`, which is never sent, because a new field would
-    /// break programs that build this struct with a literal.
-    #[doc(hidden)]
-    pub fn with_resource(self, resource: &str) -> Self {
-        self.with_option("resource", resource)
-    }
-
-    /// Makes each node obtain its own token.
-    #[doc(hidden)]
-    pub fn unshared(self) -> Self {
-        self.with_option(UNSHARED, "")
-    }
-
-    fn with_option(mut self, name: &str, value: &str) -> Self {
-        let earlier = self.token_url.fragment().unwrap_or_default().to_owned();
-        let all = Serializer::new(earlier).append_pair(name, value).finish();
-        self.token_url.set_fragment(Some(&all));
-        self
-    }
-
-    fn options(&self) -> form_urlencoded::Parse<'_> {
-        form_urlencoded::parse(self.token_url.fragment().unwrap_or_default().as_bytes())
-    }
-}
-
 impl TokenCache {
     /// Returns the last token, even if it has expired or was rejected.
     fn known(&self) -> Option<Arc<Token>> {
@@ -161,7 +135,7 @@ impl TokenSource {
             name => Some(secret(name, parts.secrets)?.expose_password()),
         };
         let request = request(auth, secret)?;
-        let (exchange, key) = (&parts.shared.tokens, token_key(&request, spec));
+        let (exchange, key) = (&parts.shared.tokens, token_key(auth, &request, spec));
         let (cached, turn) = match exchange.find(&key.id) {
             Some(earlier) => {
                 // The reload may have repaired what made the last request fail.
@@ -170,7 +144,6 @@ impl TokenSource {
             }
             None => (Arc::default(), Arc::new(Semaphore::new(1))),
         };
-        let is_shared = auth.options().all(|(name, _)| name != UNSHARED);
         let source = Arc::new(Self {
             name: parts.name.to_owned(),
             request,
@@ -180,7 +153,7 @@ impl TokenSource {
             cached,
             turn,
             key,
-            exchange: is_shared.then(|| exchange.clone()),
+            exchange: auth.is_shared.then(|| exchange.clone()),
             clock: clock.clone(),
         });
         exchange.add(&source);
@@ -418,13 +391,20 @@ impl fmt::Debug for TokenSource {
 
 /// Derives the keys from the token request, and from the client certificate, to which a token may be
 /// bound.
-fn token_key(request: &OriginRequest, spec: &HttpSpec) -> TokenKey {
+fn token_key(auth: &OAuth2, request: &OriginRequest, spec: &HttpSpec) -> TokenKey {
+    // Nodes ask each other for a token by this key, so its inputs are part of the peer protocol.
+    let mut options = Serializer::new(String::new());
+    options.extend_pairs((!auth.is_shared).then_some(("unshared", "")));
+    options.extend_pairs(auth.resources.iter().map(|resource| ("resource", resource)));
+    let options = options.finish();
+    let mut url = request.url.clone();
+    url.set_fragment((!options.is_empty()).then_some(options.as_str()));
     let basic = request.headers.get(header::AUTHORIZATION);
     let private_key = spec.tls.identity.as_ref().map(|identity| identity.key());
     let chain = spec.tls.identity.as_ref().map(|identity| identity.chain());
     let leaf = chain.and_then(|chain| chain.first());
     TokenKey::new([
-        request.url.as_str().as_bytes(),
+        url.as_str().as_bytes(),
         basic.map(HeaderValue::as_bytes).unwrap_or_default(),
         &request.body[..],
         leaf.map(|leaf| &leaf[..]).unwrap_or_default(),
@@ -448,7 +428,7 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, Invalid
             body.append_pair(name, value);
         }
     }
-    body.extend_pairs(auth.options().filter(|(name, _)| name != UNSHARED));
+    body.extend_pairs(auth.resources.iter().map(|resource| ("resource", resource)));
     match (secret, auth.secret_in) {
         (None, _) => {
             body.append_pair("client_id", &auth.client_id);

@@ -53,7 +53,6 @@ impl Http {
     /// the cache cannot answer gains `Cache-Control: no-store`.
     ///
     /// Fails with a message for the caller if the body is malformed or damaged.
-    #[doc(hidden)]
     pub fn accept_aws_request(
         &self,
         head: &mut Parts,

@@ -77,7 +77,6 @@ enum KeySource {
 
 impl Http {
     /// Returns whether `auth.aws` signs for S3's own API.
-    #[doc(hidden)]
     pub fn is_s3(&self) -> bool {
         matches!(&self.auth, Some(Auth::Aws(signer)) if signer.is_s3())
     }
