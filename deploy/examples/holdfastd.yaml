@@ -1,7 +1,5 @@
 ## A single node that fetches from the example loaders: `holdfastd --config holdfastd.yaml`.
 
-version: 2
-
 upstreams:
   shop:
     grpc: {url: "http://127.0.0.1:50051"}

@@ -1,5 +1,4 @@
 # Shared by the nodes of compose.yaml. Changes to upstreams and policies are reloaded when this file is saved.
-version: 2
 
 listen:
   client: 0.0.0.0:7400

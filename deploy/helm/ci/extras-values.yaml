@@ -12,7 +12,6 @@ service:
   redisNodePort: 30379
   annotations: {networking.gke.io/load-balancer-type: Internal}
 config:
-  version: 2
   upstreams: {api: {http: {url: "https://api.example.com"}}}
   proxies: {api: {listen: "0.0.0.0:8080", upstream: api}}
 tolerations: [{key: dedicated, operator: Equal, value: cache, effect: NoSchedule}]

@@ -15,7 +15,6 @@ secrets:
   web_token: {name: cache-credentials, key: web}
 
 config:
-  version: 2
   # Keep serving and refreshing values in us-east if eu-west is lost.
   failover: {after: 10s}
   upstreams:

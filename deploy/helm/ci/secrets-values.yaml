@@ -8,7 +8,6 @@ secrets:
   jobs_token_next: {name: cache-tokens, key: jobs-next}
   orders_token: {name: upstreams, key: orders}
 config:
-  version: 2
   tls:
     # While clients migrate to TLS.
     client: {mode: permissive}

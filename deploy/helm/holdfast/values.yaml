@@ -24,16 +24,14 @@ learners: []
 
 # Contents of holdfastd.yaml, such as upstreams, policies, auth and limits; see `holdfastd default-config`. Templates
 # such as "{{ .Release.Namespace }}" are expanded, and a request body's escapes, such as {{key}, are kept.
-# Give a new release `version: 2`, which selects the defaults that the manual describes. It needs an image from 0.1.3 on.
 # The chart sets and rejects `listen`, `advertise`, `storage.engine`, all of `node` except `zone`, and `cluster.expect`
 # unless there are `peers`.
-# Changes to version, upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors, failover,
+# Changes to upstreams, policy_defaults, policies, secrets, tls, auth, limits, logging, drain, doors, failover,
 # cluster.expect, cluster.discover, cluster.max_feature_level and storage.max_bytes are reloaded about a minute after an
 # upgrade. Any other change causes a rolling restart.
 # `cluster.max_feature_level` keeps an upgrade reversible; see "Upgrade" in docs/kubernetes.md.
 # Placement keeps each shard on some of the nodes, so that more nodes store more. It needs `persistence`.
 #   config:
-#     version: 2
 #     cluster:
 #       shards: 25         # fixed at the install; plan two or three per node at the largest size
 #       slot_rule: redis
@@ -266,13 +264,10 @@ metrics:
 image:
   registry: ghcr.io
   repository: holdfast/holdfast
-  # Default: the chart's appVersion.
+  # Default: the chart's appVersion. The image must be of release 0.1.4 or later.
   tag: ""
   # sha256:...; overrides the tag.
   digest: ""
-  # The image's version of Holdfast, such as 0.1.2, if the tag does not give it. Unless it is known to be 0.1.2 or later,
-  # changing replicaCount restarts all pods. While it is unknown, so does adding or removing `cluster.max_feature_level`.
-  version: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 

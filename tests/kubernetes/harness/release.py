@@ -1,7 +1,6 @@
 """A Helm release of Holdfast, operated as docs/kubernetes.md describes."""
 
 import json
-import re
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +12,6 @@ ROOT = Path(__file__).resolve().parents[3]
 CHART = ROOT / "deploy/helm/holdfast"
 NAME = "holdfast"
 NODES = "app.kubernetes.io/name=holdfast,statefulset.kubernetes.io/pod-name"
-VERSION = re.findall(r'(?m)^appVersion: "(.+)"$', (CHART / "Chart.yaml").read_text())[0]
 CLUSTER_IP = "--output=jsonpath={.spec.clusterIP}"
 # Several releases must fit on one small machine.
 SMALL = {"requests": {"cpu": "10m", "memory": "64Mi"}, "limits": {"memory": "1Gi"}}
@@ -35,8 +33,7 @@ class Release:
 
     def defaults(self) -> dict[str, object]:
         """Returns the values that the chart needs on this cluster."""
-        image = image_values(self.image) | {"version": VERSION}
-        defaults: dict[str, object] = {"image": image, "resources": SMALL}
+        defaults: dict[str, object] = {"image": image_values(self.image), "resources": SMALL}
         if ":" in self.namespace.kubectl("get", "service", "kubernetes", "--namespace=default", CLUSTER_IP):
             defaults["service"] = {"ipFamilies": ["IPv6"]}
         return defaults

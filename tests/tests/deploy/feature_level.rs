@@ -8,7 +8,7 @@ use crate::{
 };
 
 const VARIABLE: &str = "HOLDFAST__CLUSTER__MAX_FEATURE_LEVEL";
-const HOLD: &str = "--set=config.cluster.max_feature_level=18";
+const HOLD: &str = "--set=config.cluster.max_feature_level=20";
 
 fn variable<'a>(pod: &Pod<'a>) -> Option<&'a str> {
     let variables = list(&pod.container()["env"]).iter();
@@ -49,7 +49,7 @@ fn node(rendered: &Rendered) -> Pod<'_> {
 #[ignore = "needs helm"]
 fn every_server_reads_the_hold_or_the_users_variable() {
     let spread = "--set=restore.snapshot=a.snap,restore.spread=true";
-    let own = format!(r#"--set-json=extraEnv=[{{"name":"{VARIABLE}","value":"17"}}]"#);
+    let own = format!(r#"--set-json=extraEnv=[{{"name":"{VARIABLE}","value":"21"}}]"#);
     for (case, values, count) in [
         ("production", "--is-upgrade", 3),
         ("restore", "--is-upgrade", 2),
@@ -58,12 +58,12 @@ fn every_server_reads_the_hold_or_the_users_variable() {
     ] {
         let held = Rendered::new(case, &[values, HOLD]);
         let files = Vec::from_iter(servers(&held).iter().map(|pod| file(pod, &held)));
-        assert_eq!(files, vec![Some("18"); count], "{case}");
+        assert_eq!(files, vec![Some("20"); count], "{case}");
         assert!(!held.text.contains("max_feature_level"), "{case}");
 
         let replaced = Rendered::new(case, &[values, HOLD, &own]);
         let variables = Vec::from_iter(servers(&replaced).iter().map(variable));
-        assert_eq!(variables, vec![Some("17"); count], "{case}");
+        assert_eq!(variables, vec![Some("21"); count], "{case}");
     }
 }
 
@@ -87,7 +87,7 @@ fn lifting_the_hold_changes_only_the_file() {
 fn pods_of_another_image_lose_their_file() {
     let held = Rendered::new("default", &[HOLD]);
     let digest = format!("--set=image.digest=sha256:{}", "0".repeat(64));
-    for image in ["--set=image.tag=0.1.2", "--set=image.tag=main", &digest] {
+    for image in ["--set=image.tag=0.1.4", "--set=image.tag=main", &digest] {
         let reverted = Rendered::new("default", &[image]);
         assert_eq!(file(&node(&held), &reverted), None, "{image}");
     }
@@ -95,27 +95,14 @@ fn pods_of_another_image_lose_their_file() {
 
 #[test]
 #[ignore = "needs helm"]
-fn images_that_may_reject_the_variable_get_it_only_on_request() {
-    for (image, without_hold, with_hold) in [
-        ("--set=image.tag=0.1.3", true, true),
-        ("--set=image.tag=main,image.version=0.2.0", true, true),
-        ("--set=image.tag=main", false, true),
-        ("--set=image.tag=0.1.2", false, false),
-        ("--set=image.tag=0.99.0", false, true),
-    ] {
-        let is_set = |values: &[&str]| Rendered::new("default", values).text.contains(VARIABLE);
-        assert_eq!(is_set(&[image]), without_hold, "{image}");
-        assert_eq!(is_set(&[image, HOLD]), with_hold, "{image}");
+fn hold_restarts_no_pod_of_any_image() {
+    let digest = format!("--set=image.digest=sha256:{}", "0".repeat(64));
+    for image in ["--set=image.tag=main", "--set=image.tag=0.99.0", &digest] {
+        let free = Rendered::new("default", &[image]);
+        let held = Rendered::new("default", &[image, HOLD]);
+        assert_eq!(node(&free).owner, node(&held).owner, "{image}");
+        assert_eq!(file(&node(&free), &held), Some("20"), "{image}");
     }
-}
-
-#[test]
-#[ignore = "needs helm"]
-fn hold_with_an_outdated_image_version_is_rejected() {
-    let image = "--set=image.tag=main,image.version=0.1.2";
-    assert!(!Rendered::new("default", &[image]).text.contains(VARIABLE));
-    let refused = render(&[image, HOLD]).unwrap_err();
-    assert!(refused.contains("image.version is 0.1.2"), "{refused}");
 }
 
 #[test]

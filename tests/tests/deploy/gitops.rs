@@ -79,38 +79,19 @@ fn sync_runs_the_check_of_a_rollback() {
 
 #[test]
 #[ignore = "needs helm"]
-fn check_that_can_refuse_a_safe_sync_needs_version_2_or_volumes_at_stake() {
-    for risk in [
+fn sync_gets_the_full_check_with_credentials_or_without_promotion() {
+    for values in [
         "--set=config.auth.clients.web.tokens={web}",
         "--set=extraEnv[0].name=HOLDFAST__AUTH,extraEnv[0].value=x",
         "--set=config.cluster.autopilot.promote=false",
     ] {
-        for (values, is_full) in [
-            ("--is-upgrade", false),
-            ("--set=config.version=2", true),
-            ("--set=persistence.retentionPolicy.whenScaled=Delete", true),
-        ] {
-            let rendered = Rendered::new("default", &[risk, values]);
-            let knows_pods = |event| {
-                let check = membership_check(&rendered, event).unwrap();
-                check["env"].to_string().contains("HOLDFAST_POD_DOMAIN")
-            };
-            assert_eq!(knows_pods("pre-upgrade"), is_full, "{risk} {values}");
-            assert!(knows_pods("pre-rollback"), "{risk} {values}");
+        let rendered = Rendered::new("default", &[values]);
+        for event in ["pre-upgrade", "pre-rollback"] {
+            let variables = membership_check(&rendered, event).unwrap()["env"].to_string();
+            assert!(
+                variables.contains("HOLDFAST_POD_DOMAIN"),
+                "{values} {event}"
+            );
         }
-    }
-}
-
-#[test]
-#[ignore = "needs helm"]
-fn sync_spares_an_image_of_0_1_0_unless_voters_may_be_surplus() {
-    for (values, is_checked) in [
-        ("--set=replicaCount=3", true),
-        ("--set=replicaCount=7", false),
-        ("--set=suspend=true", false),
-    ] {
-        let rendered = Rendered::new("default", &["--set=image.tag=0.1.0", values]);
-        let check = membership_check(&rendered, "pre-upgrade");
-        assert_eq!(check.is_some(), is_checked, "{values}");
     }
 }

@@ -117,7 +117,7 @@ fn placeholder_image_warns() {
     let server = ApiServer::start(Vec::new());
     for (image, warns) in [
         ("image.tag=", true),
-        ("image.tag=0.1.2", true),
+        ("image.tag=0.1.4", true),
         (
             "image.registry=,image.repository=ghcr.io/holdfast/holdfast",
             true,
@@ -128,16 +128,5 @@ fn placeholder_image_warns() {
     ] {
         let printed = server.dry_run("install", &["--set", image]).unwrap();
         assert_eq!(printed.contains("!! IMAGE"), warns, "{image}");
-    }
-}
-
-#[test]
-#[ignore = "needs helm"]
-fn hold_that_the_image_cannot_get_warns() {
-    let server = ApiServer::start(Vec::new());
-    let hold = "--set=config.cluster.max_feature_level=18";
-    for (image, warns) in [("image.tag=0.1.2", true), ("image.tag=main", false)] {
-        let printed = server.dry_run("install", &["--set", image, hold]).unwrap();
-        assert_eq!(printed.contains("!! NOT HELD"), warns, "{image}");
     }
 }

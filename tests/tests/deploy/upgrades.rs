@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     api_server::ApiServer,
     at,
-    chart::{CHART, NAMESPACE, RELEASE, RENDERED, Rendered, values},
+    chart::{CHART, NAMESPACE, RELEASE, RENDERED, Rendered, render, values},
     manifests::{list, pods, text},
     read,
 };
@@ -200,25 +200,24 @@ fn every_revision_checks_a_rollback() {
 
 #[test]
 #[ignore = "needs helm"]
-fn scaling_restarts_only_images_that_cannot_reload() {
+fn scaling_restarts_no_pod() {
     let digest = format!("image.digest=sha256:{}", "0".repeat(64));
-    for (values, restarts) in [
-        ("tls.source=certManager", false),
-        (LEARNERS, false),
-        ("config.cluster.replicas=3,config.cluster.shards=7", false),
-        ("image.tag=v0.10.0-arm64", false),
-        ("image.tag=main,image.version=0.1.2", false),
-        ("image.tag=0.1.1", true),
-        ("image.tag=main", true),
-        ("image.tag=2026.1.5", true),
-        (digest.as_str(), true),
+    for values in [
+        "tls.source=certManager",
+        LEARNERS,
+        "config.cluster.replicas=3,config.cluster.shards=7",
+        "image.tag=v0.10.0-arm64",
+        "image.tag=main,image.version=0.1.2",
+        "image.tag=main",
+        "image.tag=2026.1.5",
+        digest.as_str(),
     ] {
         let [before, after] = ["--set=replicaCount=3", "--set=replicaCount=5"].map(|count| {
             let rendered = Rendered::new("default", &["--set", values, count]);
             let sets = rendered.of("StatefulSet");
             Vec::from_iter(sets.map(|set| set["spec"]["template"].clone()))
         });
-        assert_eq!(before != after, restarts, "{values}");
+        assert_eq!(before, after, "{values}");
     }
 }
 
@@ -242,11 +241,11 @@ fn restore_creates_only_a_missing_claim() {
 /// `--reuse-values` replaces the chart's defaults with those of the installed chart.
 #[test]
 #[ignore = "needs helm"]
-fn defaults_of_an_earlier_chart_render_the_same() {
+fn defaults_of_the_latest_release_render_the_same() {
     let directory = tempfile::tempdir().unwrap();
     let chart = directory.path().join("holdfast");
     outcome(Command::new("cp").arg("-R").arg(at(CHART)).arg(&chart)).unwrap();
-    let earlier = read("tests/tests/deploy/defaults-d655ef6.yaml");
+    let earlier = read("tests/tests/deploy/defaults-0.1.4.yaml");
     fs::write(chart.join("values.yaml"), earlier).unwrap();
     for rendered in RENDERED.iter() {
         let mut helm = tool("helm");
@@ -255,5 +254,55 @@ fn defaults_of_an_earlier_chart_render_the_same() {
         helm.args(["--namespace", NAMESPACE, &values(&rendered.name)]);
         let reused: Vec<Value> = Rendered::parse("reused", outcome(&mut helm).unwrap()).manifests;
         assert!(reused == rendered.manifests, "{}", rendered.name);
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn defaults_that_lack_a_needed_value_are_refused() {
+    for (missing, name) in [
+        ("checks", "checks"),
+        ("checks.immutable", "immutable"),
+        ("backup.keep", "keep"),
+    ] {
+        let refused = render(&[&format!("--set={missing}=null")]).expect_err(missing);
+        assert!(
+            refused.contains("schema") && refused.contains(name),
+            "{refused}"
+        );
+    }
+}
+
+/// Pods of 0.1.4 read the new ConfigMap until they are replaced, and need the key.
+#[test]
+#[ignore = "needs helm"]
+fn every_configuration_has_version_2() {
+    let variants = ["2", r#""2""#, "null"].map(|version| {
+        Rendered::new(
+            "default",
+            &[&format!("--set-json=config.version={version}")],
+        )
+    });
+    for rendered in RENDERED.iter().chain(&variants) {
+        let maps = rendered.of("ConfigMap");
+        let files = Vec::from_iter(maps.filter_map(|map| map["data"].get("holdfastd.yaml")));
+        assert!(!files.is_empty(), "{}", rendered.name);
+        for file in files {
+            let config: Value = serde_saphyr::from_str(text(file)).unwrap();
+            assert_eq!(config["version"], 2, "{}", rendered.name);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn other_versions_are_refused_with_the_upgrade_step() {
+    for version in ["1", r#""1""#, "0", "3"] {
+        let refused = render(&[&format!("--set-json=config.version={version}")]);
+        let refused = refused.expect_err(version);
+        assert!(
+            refused.contains("with the chart of 0.1.4 first"),
+            "{refused}"
+        );
     }
 }

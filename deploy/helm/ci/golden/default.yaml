@@ -70,6 +70,7 @@ data:
       endpoints_lag: 5s
     security:
       insecure: true
+    version: 2
   max-feature-level-HASH: "none"
 ---
 # Source: holdfast/templates/services.yaml
@@ -290,6 +291,7 @@ data:
       endpoints_lag: 5s
     security:
       insecure: true
+    version: 2
   max-feature-level-HASH: "none"
 ---
 # Source: holdfast/templates/tests/health.yaml

@@ -9,6 +9,8 @@ listens are variables of the pod (_pods.tpl), so that one file is right for all.
 {{- with $given.Error }}{{ fail (printf "config is not valid YAML after template expansion: %s" .) }}{{ end -}}
 {{- $config := mergeOverwrite $own $given -}}
 {{- $_ := unset $config.cluster "max_feature_level" -}}
+{{- /* During an upgrade or a rollback, pods of 0.1.4 read this file too, and have unsafe defaults without the key. */ -}}
+{{- $_ = set $config "version" 2 -}}
 {{- toYaml $config -}}
 {{- end }}
 
@@ -24,21 +26,12 @@ holdfastd.yaml: |
 {{- end }}
 
 {{- /*
-The file with `cluster.max_feature_level`, or `none`. In holdfastd.yaml, the setting would crash an older pod that
-restarts during an upgrade, and a rollback would lift it while the newer pods still run. With the image in the file's name,
-those pods lose their file instead, and the level does not rise without it.
+The file with `cluster.max_feature_level`, or `none`. In holdfastd.yaml, a rollback would lift the setting while the
+newer pods still run. With the image in the file's name, those pods lose their file instead, and the level does not rise
+without it.
 */ -}}
 {{- define "holdfast.levelFile" -}}
 max-feature-level-{{ include "holdfast.image" . | sha256sum | trunc 8 }}
-{{- end }}
-
-{{- /* The setting that names that file, or nothing if the image may reject it. A tag above the chart's may be the user's own numbering. */ -}}
-{{- define "holdfast.levelSetting" -}}
-{{- $version := include "holdfast.imageVersion" . -}}
-{{- $isKnown := and $version (or .Values.image.version (semverCompare (print "<=" .Chart.AppVersion) $version)) -}}
-{{- if or (and $isKnown (semverCompare ">=0.1.3" $version)) (and (not $isKnown) (include "holdfast.maxFeatureLevel" .)) -}}
-{file: /etc/holdfast/{{ include "holdfast.levelFile" . }}}
-{{- end -}}
 {{- end }}
 
 {{- /*
@@ -62,8 +55,7 @@ them. A section that is new to holdfastd is in it until it is left out here.
 {{- $storage := omit ($config.storage | default dict) "max_bytes" -}}
 {{- $_ := unset $config "storage" -}}
 {{- if $storage }}{{ $_ = set $config "storage" $storage }}{{ end -}}
-{{- /* An older image would reject the reload, and never let new nodes vote. */ -}}
-{{- if semverCompare ">=0.1.2" (include "holdfast.imageVersion" . | default "0.0.0") }}{{ $_ = set $config "cluster" (omit $config.cluster "expect" "discover") }}{{ end -}}
+{{- $_ = set $config "cluster" (omit $config.cluster "expect" "discover") -}}
 {{- range $name, $proxy := $config.proxies }}{{ $_ = set $config.proxies $name $proxy.listen }}{{ end -}}
 {{- omit $config "version" "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
 {{- end }}

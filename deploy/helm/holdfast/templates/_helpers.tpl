@@ -1,8 +1,8 @@
 {{- /*
 Names, labels and the groups of nodes.
 
-`helm upgrade --reuse-values` keeps the defaults of the previously installed chart. Every template must therefore
-tolerate the absence of a value that an earlier chart lacked, as in `(.Values.backup).keep | default 7`.
+`helm upgrade --reuse-values` keeps the defaults of the previously installed chart. A template must therefore tolerate the
+absence of a value that the latest release's chart lacks. The schema's `required` refuses defaults that are older still.
 */ -}}
 
 {{- define "holdfast.appName" -}}
@@ -79,7 +79,7 @@ policy only for `Delete=false`. The user's sync options stay, except those that 
 
 {{- /* Non-empty while all nodes are meant to be stopped. */ -}}
 {{- define "holdfast.stopped" -}}
-{{- if or .Values.suspend .Values.recovery.pod (.Values.restore).snapshot }}true{{ end -}}
+{{- if or .Values.suspend .Values.recovery.pod .Values.restore.snapshot }}true{{ end -}}
 {{- end }}
 
 {{- /* Non-empty if the values place each shard on a subset of the nodes. */ -}}
@@ -149,7 +149,7 @@ scheduling values, which a region inherits from the voters. Each becomes a State
 {{- end }}
 
 {{- define "holdfast.backupClaim" -}}
-{{ (.Values.backup).existingClaim | default (printf "%s-backup" (include "holdfast.name" .)) }}
+{{ .Values.backup.existingClaim | default (printf "%s-backup" (include "holdfast.name" .)) }}
 {{- end }}
 
 {{- /* A claim's `storageClassName` field, on a new line. "-" is the empty class: (list INDENT CLASS). */ -}}

@@ -11,12 +11,12 @@ app.kubernetes.io/component: {{ last . }}
 {{- $values := (first .).Values -}}
 {{- $labels := include "holdfast.jobLabels" (initial .) | fromYaml -}}
 labels:
-  {{- merge $labels (($values.jobs).podLabels | default dict) ($values.commonLabels | default dict) | toYaml | nindent 2 }}
-{{- include "holdfast.fields" (list 0 (dict "annotations" (merge (dict) (($values.jobs).podAnnotations | default dict) (last .)))) }}
+  {{- merge $labels ($values.jobs.podLabels | default dict) ($values.commonLabels | default dict) | toYaml | nindent 2 }}
+{{- include "holdfast.fields" (list 0 (dict "annotations" (merge (dict) ($values.jobs.podAnnotations | default dict) (last .)))) }}
 {{- end }}
 
 {{- define "holdfast.jobResources" -}}
-{{- (.Values.jobs).resources | default (dict "requests" (dict "cpu" "10m" "memory" "32Mi") "limits" (dict "memory" "128Mi")) | toYaml -}}
+{{- .Values.jobs.resources | default (dict "requests" (dict "cpu" "10m" "memory" "32Mi") "limits" (dict "memory" "128Mi")) | toYaml -}}
 {{- end }}
 
 {{- /*
@@ -108,12 +108,12 @@ The pod template for `holdfastd` on a stopped node's volume, scheduled like that
 */ -}}
 {{- define "holdfast.offlinePod" -}}
 {{- $values := .root.Values -}}
-{{- $labels := merge (dict) (($values.jobs).podLabels | default dict) ($values.commonLabels | default dict) -}}
+{{- $labels := merge (dict) ($values.jobs.podLabels | default dict) ($values.commonLabels | default dict) -}}
 {{- $env := list -}}
 {{- range include "holdfast.nodeEnv" (list .root .group) | fromYamlArray -}}
 {{-   if eq .name "HOLDFAST__CLUSTER__MAX_FEATURE_LEVEL" }}{{ $env = list . }}{{ end -}}
 {{- end -}}
-{{- with include "holdfast.fields" (list 2 (dict "labels" $labels "annotations" ($values.jobs).podAnnotations)) -}}
+{{- with include "holdfast.fields" (list 2 (dict "labels" $labels "annotations" $values.jobs.podAnnotations)) -}}
 metadata:{{ . }}
 {{ end -}}
 spec:

@@ -7,17 +7,6 @@
 {{- end }}
 {{- end }}
 
-{{- /*
-The image's version of Holdfast as X.Y.Z, or nothing if it is unknown. A tag with another major version than the chart's
-is taken for the user's own numbering.
-*/ -}}
-{{- define "holdfast.imageVersion" -}}
-{{- with .Values.image -}}
-{{-   $tag := .tag | default (ternary $.Chart.AppVersion "" (empty .digest)) | trimPrefix "v" -}}
-{{-   .version | default (regexFind (printf `^%d\.(0|[1-9][0-9]*)\.(0|[1-9][0-9]*)` (semver $.Chart.AppVersion).Major) $tag) -}}
-{{- end -}}
-{{- end }}
-
 {{- /* Replaces top-level keys of the defaults; null or "" removes a key: (list DEFAULTS OVERRIDES). */ -}}
 {{- define "holdfast.override" -}}
 {{- $result := first . -}}
@@ -71,26 +60,23 @@ securityContext:
 {{- $env := list (dict "name" $pod "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name"))) -}}
 {{- /* A missing label gives an empty variable, and so no zone. The quotes keep a zone such as `1` a string. */ -}}
 {{- $zone := $group.zone -}}
-{{- if and (or (include "holdfast.isPlaced" $root) ($values.zoneLookup).enabled) (not $zone) (not (($values.config).node).zone) (not (has "HOLDFAST__NODE__ZONE" $replaced)) -}}
+{{- if and (or (include "holdfast.isPlaced" $root) $values.zoneLookup.enabled) (not $zone) (not (($values.config).node).zone) (not (has "HOLDFAST__NODE__ZONE" $replaced)) -}}
 {{-   $env = append $env (dict "name" "NODE_POD_ZONE" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.labels['topology.kubernetes.io/zone']"))) -}}
 {{-   $zone = `"$(NODE_POD_ZONE)"` -}}
 {{- end -}}
-{{- /* A pinned image may predate `advertise.resp`. Later releases derive the same address from `advertise.client`. */ -}}
-{{- $setsRedisAddress := and $values.service.redis (not $values.image.tag) (not $values.image.digest) (not (has "HOLDFAST__ADVERTISE__CLIENT" $replaced)) (not (has "HOLDFAST__LISTEN__RESP" $replaced)) -}}
 {{- /* The engine goes with the pod's volume, even if the ConfigMap changes and Kubernetes then refuses the StatefulSet. */ -}}
 {{- range list
   (list "NODE__ROLE" $group.role)
   (list "NODE__REGION" $group.region)
   (list "NODE__ZONE" $zone)
   (list "NODE__DATA_DIR" "/var/lib/holdfast/data")
-  (list "CLUSTER__MAX_FEATURE_LEVEL" (include "holdfast.levelSetting" $root))
+  (list "CLUSTER__MAX_FEATURE_LEVEL" (printf "{file: /etc/holdfast/%s}" (include "holdfast.levelFile" $root)))
   (list "STORAGE__ENGINE" (ternary "rocksdb" "memory" $values.persistence.enabled))
   (list "LISTEN__CLIENT" (printf "%s:7400" $host))
   (list "LISTEN__PEER" (printf "%s:7401" $host))
   (list "LISTEN__ADMIN" (printf "%s:7402" $host))
   (list "LISTEN__RESP" (and $values.service.redis (printf "%s:6379" $host)))
   (list "ADVERTISE__CLIENT" (printf "%s:7400" $advertised))
-  (list "ADVERTISE__RESP" (and $setsRedisAddress (printf "%s:6379" $advertised)))
   (list "ADVERTISE__PEER" (printf "%s:7401" $advertised)) -}}
 {{-   $name := printf "HOLDFAST__%s" (first .) -}}
 {{-   if and (last .) (not (has $name $replaced)) }}{{ $env = append $env (dict "name" $name "value" (last .)) }}{{ end -}}

@@ -1,8 +1,8 @@
-{{- if (.Values.backup).enabled }}
+{{- if .Values.backup.enabled }}
 {{- $backup := .Values.backup }}
 {{- $name := printf "%s-backup" (include "holdfast.name" .) }}
 {{- $pod := dict "root" . "serviceAccount" (include "holdfast.serviceAccount" .) "claim" (include "holdfast.backupClaim" .) }}
-{{- $keep := printf "--keep=%d" ($backup.keep | default 7 | int) }}
+{{- $keep := printf "--keep=%d" ($backup.keep | int) }}
 {{- /* Retention goes by file name, so releases that share a claim would delete each other's snapshots. */}}
 {{- range $other := (lookup "batch/v1" "CronJob" .Release.Namespace "").items }}
 {{-   $template := $other.spec.jobTemplate.spec.template }}
@@ -23,7 +23,7 @@ metadata:
     {{- include "holdfast.ownLabels" . | nindent 4 }}
   {{- include "holdfast.annotations" (list .) }}
 spec:
-  schedule: {{ $backup.schedule | default "0 3 * * *" | quote }}
+  schedule: {{ $backup.schedule | quote }}
   {{- include "holdfast.fields" (list 2 (pick $backup "timeZone")) }}
   suspend: {{ include "holdfast.stopped" . | empty | not }}
   concurrencyPolicy: Forbid
@@ -31,7 +31,7 @@ spec:
     spec:
       backoffLimit: 3
       # A stuck job would block all later ones.
-      activeDeadlineSeconds: {{ $backup.activeDeadlineSeconds | default 21600 | int }}
+      activeDeadlineSeconds: {{ $backup.activeDeadlineSeconds | int }}
       template:
         metadata:
           {{- include "holdfast.jobPodMetadata" (list . "backup" dict) | nindent 10 }}
@@ -50,7 +50,7 @@ metadata:
 spec:
   accessModes: [ReadWriteOnce]
   {{- include "holdfast.storageClass" (list 2 $backup.storageClass) }}
-  resources: {requests: {storage: {{ $backup.size | default "30Gi" }}}}
+  resources: {requests: {storage: {{ $backup.size }}}}
 {{- $metadata := include "holdfast.jobPodMetadata" (list . "backup" dict) }}
 {{- $spec := include "holdfast.clientPod" (merge (dict "args" (list "--version")) $pod) }}
 ---

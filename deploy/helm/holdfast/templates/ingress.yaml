@@ -1,4 +1,4 @@
-{{- if (.Values.ingress).enabled }}
+{{- if .Values.ingress.enabled }}
 {{- $ingress := .Values.ingress }}
 {{- if not $ingress.hosts }}{{ fail "ingress.hosts is empty: list a host, such as [{host: cache.example.com}]" }}{{ end }}
 {{- if not (or (include "holdfast.config" . | fromYaml).auth $ingress.allowUnauthenticated) }}

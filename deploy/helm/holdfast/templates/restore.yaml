@@ -1,4 +1,4 @@
-{{- $restore := .Values.restore | default dict }}
+{{- $restore := .Values.restore }}
 {{- $scratchClaim := printf "%s-restore" (include "holdfast.name" .) }}
 {{- $config := include "holdfast.config" . | fromYaml }}
 {{- with $restore.snapshot }}
@@ -84,8 +84,8 @@ metadata:
   {{- include "holdfast.annotations" (list .) }}
 spec:
   accessModes: [ReadWriteOnce]
-  {{- include "holdfast.storageClass" (list 2 (.Values.backup).storageClass) }}
-  resources: {requests: {storage: {{ $restore.scratchSize | default (.Values.backup).size | default "30Gi" }}}}
+  {{- include "holdfast.storageClass" (list 2 .Values.backup.storageClass) }}
+  resources: {requests: {storage: {{ $restore.scratchSize | default .Values.backup.size }}}}
 {{- if not $restore.snapshot }}
 {{- $name := printf "%s-load" (include "holdfast.name" .) }}
 {{- /* Run again much later, the Job could replace a lost shard with old data. */}}

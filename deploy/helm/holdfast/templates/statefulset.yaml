@@ -3,7 +3,7 @@
 {{- $isStopped := include "holdfast.stopped" . | empty | not }}
 {{- $secrets := include "holdfast.secretMounts" . | fromYamlArray }}
 {{- $initContainers := .Values.extraInitContainers | default list }}
-{{- if (.Values.zoneLookup).enabled }}
+{{- if .Values.zoneLookup.enabled }}
 {{-   $initContainers = append $initContainers (include "holdfast.zoneLookupContainer" . | fromYaml) }}
 {{- end }}
 {{- /* Lets the next upgrade tell these from what a webhook or a post-renderer added to the claim template. */}}
@@ -50,9 +50,9 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      automountServiceAccountToken: {{ ($.Values.serviceAccount).automount | default false }}
+      automountServiceAccountToken: {{ $.Values.serviceAccount.automount | default false }}
       # SIGTERM drains: no preStop hook is needed.
-      terminationGracePeriodSeconds: {{ $.Values.terminationGracePeriodSeconds | default 60 }}
+      terminationGracePeriodSeconds: {{ $.Values.terminationGracePeriodSeconds }}
       {{- include "holdfast.podBasics" $ | nindent 6 }}
       {{- include "holdfast.fields" (list 6 (dict "serviceAccountName" (include "holdfast.serviceAccount" $) "priorityClassName" $.Values.priorityClassName)) }}
       {{- include "holdfast.fields" (list 6 (pick . "nodeSelector" "tolerations")) }}
@@ -135,7 +135,7 @@ spec:
         - name: {{ .name }}
           secret: {secretName: {{ toYaml .secret }}, defaultMode: 0440}
         {{- end }}
-        {{- if ($.Values.zoneLookup).enabled }}
+        {{- if $.Values.zoneLookup.enabled }}
         {{- include "holdfast.zoneLookupVolume" $ | fromYaml | list | toYaml | nindent 8 }}
         {{- end }}
         {{- with $.Values.extraVolumes }}

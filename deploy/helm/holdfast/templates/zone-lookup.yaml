@@ -1,5 +1,5 @@
 {{- /* Lets the init container read its machine's labels, and label the release's own pods. */ -}}
-{{- if (.Values.zoneLookup).enabled }}
+{{- if .Values.zoneLookup.enabled }}
 {{- $account := include "holdfast.serviceAccount" . }}
 {{- if not .Values.zoneLookup.image }}{{ fail "zoneLookup.enabled needs zoneLookup.image: an image with sh and kubectl" }}{{ end }}
 {{- if not $account }}{{ fail "zoneLookup.enabled needs an account for its permissions: set serviceAccount.create=true" }}{{ end }}

@@ -1,5 +1,5 @@
 {{- /* Runs `holdfastd check-config` with the new image, configuration and environment before anything is changed. */ -}}
-{{- if and (dig "config" true (.Values.checks | default dict)) (not (include "holdfast.stopped" .)) }}
+{{- if and .Values.checks.config (not (include "holdfast.stopped" .)) }}
 {{- $name := printf "%s-check-config" (include "holdfast.name" .) }}
 {{- /* The release may create the Secret that is needed to pull the image. */}}
 {{- $events := ternary "pre-upgrade" "pre-install,pre-upgrade" (and .Values.extraObjects .Values.image.pullSecrets | empty | not) }}
@@ -34,7 +34,6 @@ user after a first install. Any other missing Secret is a mistake.
 {{-   if has .name $pending }}{{ $pendingPaths = append $pendingPaths .mountPath }}{{ end }}
 {{- end }}
 
-{{- /* A variable rather than the flag, so that images from before that option can still be installed. */}}
 {{- $env := list (dict "name" "HOLDFAST_PENDING_DIRS" "value" (join "," $pendingPaths)) }}
 {{- range include "holdfast.nodeEnv" (list . (include "holdfast.groups" . | fromYamlArray | first)) | fromYamlArray }}
 {{-   $source := (.valueFrom).secretKeyRef | default (.valueFrom).configMapKeyRef }}

@@ -4,7 +4,7 @@ object with the installed one, and tolerates what only that one has: it may come
 Renders nothing.
 */ -}}
 {{- $files := list "statefulset" "services" "backup" "restore" "recovery" }}
-{{- range $file := ternary $files list (dig "immutable" true (.Values.checks | default dict)) }}
+{{- range $file := ternary $files list .Values.checks.immutable }}
 {{-   range include (printf "%s/%s.yaml" $.Template.BasePath $file) $ | splitList "\n---\n" }}
 {{-     $new := fromYaml . }}
 {{-     if has $new.kind (list "StatefulSet" "Service" "PersistentVolumeClaim" "Job") }}

@@ -2,7 +2,7 @@
 Asks the running cluster whether a pod that these values lack is still a voter. With placement, moves its replicas and
 removes the member instead. The Job has one name for upgrades and another for rollbacks.
 */ -}}
-{{- if dig "scaleDown" true (.Values.checks | default dict) }}
+{{- if .Values.checks.scaleDown }}
 {{- $name := include "holdfast.name" . }}
 {{- $domain := include "holdfast.domain" . }}
 {{- $isStopped := include "holdfast.stopped" . }}
@@ -15,7 +15,7 @@ removes the member instead. The Job has one name for upgrades and another for ro
 {{-   range untilStep (int .replicaCount) (max 64 (add1 .replicaCount) | int) 1 }}{{ $surplus = append $surplus (printf "%s-%d" $group.name .) }}{{ end }}
 {{-   range until (min 3 .replicaCount | int) }}{{ $endpoints = append $endpoints (printf "%s-%d.%s:7400" $group.name . $domain) }}{{ end }}
 {{- end }}
-{{- /* With these, the check also finds groups that the values lack, and learners that are about to vote. Older images ignore them. */}}
+{{- /* With these, the check also finds groups that the values lack, and learners that are about to vote. */}}
 {{- $keptEnv := dict "HOLDFAST_KEPT_PODS" (join "," $kept) "HOLDFAST_POD_DOMAIN" $domain }}
 
 {{- /*
@@ -26,22 +26,13 @@ is installed. Their check passes if no node answers, because the change may be t
 {{- if and .Values.persistence.enabled (eq .Values.persistence.retentionPolicy.whenScaled "Delete") (not $isStopped) }}
 {{-   $_ := set $blind.env "HOLDFAST_DELETES_VOLUMES" "true" }}
 {{- end }}
-{{- $checks := dict }}
-{{- /* Not every image of 0.1.0 has the command, and a hook that cannot run would block every rollback. */}}
-{{- if ne (include "holdfast.imageVersion" .) "0.1.0" }}{{ $_ := set $checks "rollback" $blind }}{{ end }}
+{{- $checks := dict "rollback" $blind }}
 
 {{- $installed := lookup "v1" "ConfigMap" .Release.Namespace $name }}
-{{- if or (.Values.restore).snapshot (and .Values.recovery.pod (not .Values.recovery.dryRun)) }}
+{{- if or .Values.restore.snapshot (and .Values.recovery.pod (not .Values.recovery.dryRun)) }}
 {{- /* A restore or a recovery creates a cluster with one member, so any number of pods may follow it. */}}
 {{- else if not $installed }}
-{{- /* Without credentials or promotion, the full check can refuse a safe sync, which therefore needs `version: 2`. */}}
-{{-   $config := .Values.config | default dict }}
-{{-   $mayRefuse := or $config.auth (contains "HOLDFAST__AUTH" (toJson .Values.extraEnv)) (not (dig "autopilot" "promote" true ($config.cluster | default dict))) }}
-{{-   if and $mayRefuse (lt (int $config.version) 2) (not $blind.env.HOLDFAST_DELETES_VOLUMES) }}
-{{-     $blind = set (deepCopy $blind) "env" (pick $blind.env "HOLDFAST_ENDPOINTS") }}
-{{-   end }}
-{{- /* An image of 0.1.0 needs the command only if there may be surplus voters. */}}
-{{-   if or $checks.rollback (and (lt 0 (int .Values.replicaCount)) (lt (int .Values.replicaCount) 7) (not $isStopped)) }}{{ $_ := set $checks "upgrade" $blind }}{{ end }}
+{{-   $_ := set $checks "upgrade" $blind }}
 {{- else if not (or (lookup "batch/v1" "Job" .Release.Namespace (printf "%s-recovery" $name)) (lookup "batch/v1" "Job" .Release.Namespace (printf "%s-restore" $name))) }}
 {{- /* Helm sees which pods leave, so it runs the check only then, and needs an answer. */}}
 {{-   $cluster := (get $installed.data "holdfastd.yaml" | fromYaml).cluster }}
@@ -67,10 +58,10 @@ is installed. Their check passes if no node answers, because the change may be t
 
 {{- range $event, $_ := $checks }}
 {{- $args := ternary (list "check-scale-down") (list "check-scale-down" "--best-effort") (empty .isBestEffort) }}
-{{- if include "holdfast.isPlaced" $ }}{{ $args = concat $args (list "--remove" (printf "--within=%s" (($.Values.checks).scaleDownTimeout | default "24h"))) }}{{ end }}
+{{- if include "holdfast.isPlaced" $ }}{{ $args = concat $args (list "--remove" (printf "--within=%s" $.Values.checks.scaleDownTimeout)) }}{{ end }}
 {{- $pod := dict "root" $ "args" (concat $args .pods) "env" .env "optionalCertificate" true }}
 {{- /* Before a rollback, a later revision may have deleted the chart's own account. */}}
-{{- if or (eq $event "upgrade") (not ($.Values.serviceAccount).create) }}{{ $_ := set $pod "serviceAccount" (include "holdfast.hookServiceAccount" $) }}{{ end }}
+{{- if or (eq $event "upgrade") (not $.Values.serviceAccount.create) }}{{ $_ := set $pod "serviceAccount" (include "holdfast.hookServiceAccount" $) }}{{ end }}
 ---
 apiVersion: batch/v1
 kind: Job

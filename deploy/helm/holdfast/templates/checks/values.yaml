@@ -13,9 +13,8 @@
 {{- if $config.listen }}{{ fail "config.listen is set by the chart: use `listenAddress`, `service.ipFamilies` and `service.redis`" }}{{ end }}
 {{- if $config.advertise }}{{ fail "config.advertise is set by the chart: use `externalAccess`, or HOLDFAST__ADVERTISE__* in `extraEnv`" }}{{ end }}
 
-{{- /* Otherwise a new digest with an outdated version would lift the hold for good. */}}
-{{- if and (include "holdfast.maxFeatureLevel" .) .Values.image.version (not (include "holdfast.levelSetting" .)) }}
-{{-   fail (printf "config.cluster.max_feature_level needs an image from 0.1.3 on, but image.version is %s: update it, or remove the setting to return to that release" .Values.image.version) }}
+{{- if ne (toString (ternary 2 $config.version (kindIs "invalid" $config.version))) "2" }}
+{{-   fail (printf "config.version is %v, but only version 2 exists: set it to 2 with the chart of 0.1.4 first, whose `holdfastd check-config` lists what that changes, then upgrade; see CHANGELOG.md" $config.version) }}
 {{- end }}
 
 {{- $expect := ($config.cluster).expect }}
@@ -66,7 +65,7 @@
 {{- end }}
 
 {{- if not .Values.persistence.enabled }}
-{{-   if or (include "holdfast.stopped" .) (.Values.backup).enabled }}
+{{-   if or (include "holdfast.stopped" .) .Values.backup.enabled }}
 {{-     fail "suspend, backup, restore and recovery need data on volumes: set persistence.enabled=true" }}
 {{-   end }}
 {{- end }}
