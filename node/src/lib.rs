@@ -29,7 +29,6 @@ pub mod cache;
 pub mod config;
 pub mod error;
 #[cfg(any(test, fuzzing))]
-#[doc(hidden)]
 pub mod fuzz;
 pub mod net;
 pub mod policy;
@@ -40,16 +39,11 @@ pub mod telemetry;
 
 mod access_times;
 mod cli;
-mod compat;
 mod eviction;
 mod proxy;
 mod redis;
 
-#[doc(hidden)]
-pub use cli::main_with;
-pub use cli::{allocators::Allocator, main};
-#[doc(hidden)]
-pub use compat::*;
+pub use cli::{allocators::Allocator, dev::distance, main, main_with};
 #[doc(inline)]
 pub use holdfast_upstream as upstream;
 pub use server::{Node, StartError};

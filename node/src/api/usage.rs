@@ -63,7 +63,6 @@ impl UsageSources {
             let (peers, deadline) = (&peers, &deadline);
             async move {
                 let request = ReportUsageRequest::default();
-                // Older nodes do not implement the call.
                 let response = peers.call(header, deadline, request).await.ok()?;
                 Some((member.name, response.usage?))
             }

@@ -9,7 +9,7 @@
 
 pub(crate) mod allocators;
 mod check;
-pub mod dev;
+pub(crate) mod dev;
 mod offline;
 mod process;
 mod reload;
@@ -105,7 +105,6 @@ pub fn main() -> ! {
 }
 
 /// Like [`main`], and runs `companion` for as long as the node serves. The tests control a node this way.
-#[doc(hidden)]
 pub fn main_with(companion: Companion) -> ! {
     allocators::configure();
     let arguments = Arguments::parse();

@@ -67,8 +67,7 @@ impl Overrides {
         self.with(flag, list, Setting::Prepend(yaml.into()))
     }
 
-    /// Marks the configuration as that of `holdfastd dev`, whose data is expendable. Without a file,
-    /// it has `version: 2`.
+    /// Marks the configuration as that of `holdfastd dev`, whose data is expendable.
     pub(crate) fn for_development(mut self) -> Self {
         self.is_development = true;
         self
@@ -95,12 +94,6 @@ pub(super) fn stack(
 ) -> Result<Tree, ConfigError> {
     let mut tree = match file {
         Some(path) => parse_file(path)?,
-        None if overrides.is_development => {
-            let source = Source::Whole(Place::Default("the configuration"));
-            Tree::parse("version: 2", &source).map_err(|problem| ConfigError {
-                problems: vec![problem],
-            })?
-        }
         None => Tree::null(Place::Default("the configuration")),
     };
     let mut problems = Vec::new();

@@ -15,8 +15,7 @@ pub(super) const MEMORY: SectionKeys = SectionKeys::new(&["limit", "max_bytes"])
 const LIMIT_MIN: u64 = 192 << 20;
 const OVERHEAD_MIN: u64 = MemoryBudget::OVERHEAD_MIN as u64;
 
-/// Returns the section and `memory.limit`.
-pub(super) fn memory(mut fields: Fields<'_>) -> (Memory, Option<u64>) {
+pub(super) fn memory(mut fields: Fields<'_>) -> Memory {
     let limit_place = fields.place_of("limit");
     let limit = fields.size("limit", LIMIT_MIN..=SIZE_MAX);
     let max_bytes = fields.size("max_bytes", VALUE_BYTES_MAX as u64..=SIZE_MAX);
@@ -31,5 +30,5 @@ pub(super) fn memory(mut fields: Fields<'_>) -> (Memory, Option<u64>) {
         );
         fields.problems.add(&limit_place, reason);
     }
-    (Memory { max_bytes }, limit)
+    Memory { limit, max_bytes }
 }

@@ -32,9 +32,7 @@ mod service;
 mod shown;
 mod tls;
 mod tree;
-mod upgrade;
 mod upstreams;
-mod version;
 
 #[cfg(test)]
 mod tests;
@@ -51,7 +49,7 @@ use std::{
 
 use holdfast_proto::SlotRule;
 
-pub(crate) use self::placement::MEMORY_ENGINE_REFUSAL;
+pub(crate) use self::placement::{MEMORY_ENGINE_REFUSAL, PlacementSettings};
 pub use self::{
     address::Address,
     doors::Cachish,
@@ -61,7 +59,7 @@ pub use self::{
 };
 use crate::{
     net::{self, tls::ListenerTls},
-    policy::{PlacementSettings, Policies},
+    policy::{Policies, redis::RedisIdentity},
     request::{Logging, auth::Access},
     upstream::{Limits, Spec, secret::Secrets},
 };
@@ -74,6 +72,9 @@ pub struct Config {
     pub listen: Listen,
     pub advertise: Advertise,
     pub cluster: Cluster,
+    pub(crate) placement: PlacementSettings,
+    pub(crate) max_feature_level: MaxFeatureLevel,
+    pub(crate) redis_identity: RedisIdentity,
     pub secrets: Arc<Secrets>,
     /// In the order of the configuration.
     pub upstreams: Vec<Upstream>,
@@ -90,6 +91,8 @@ pub struct Config {
     pub cachish: Cachish,
     /// Limits on client connections.
     pub limits: net::Limits,
+    /// If false, `limits.max_connections` follows the memory limit.
+    pub(crate) sets_max_connections: bool,
     pub places: Places,
     /// The settings as JSON, with possible credentials redacted.
     pub shown: String,
@@ -142,6 +145,8 @@ pub struct Cluster {
     pub discover: Vec<Address>,
     /// Takes effect only at bootstrap.
     pub shards: u16,
+    /// Takes effect only at bootstrap.
+    pub slot_rule: SlotRule,
     /// Preferred regions for leaders, best first.
     pub leader_regions: Vec<String>,
     pub autopilot: Autopilot,
@@ -174,6 +179,8 @@ pub enum Engine {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Memory {
+    /// The limit for the whole process.
+    pub limit: Option<u64>,
     /// The size of the memory tier. Up to half of the memory limit if unset.
     pub max_bytes: Option<u64>,
 }
@@ -218,28 +225,6 @@ pub struct Places {
 }
 
 impl Config {
-    /// Returns `memory.limit`, the limit for the whole process, if it is set.
-    pub fn memory_limit(&self) -> Option<u64> {
-        self.policies.node.memory_limit
-    }
-
-    pub fn set_memory_limit(&mut self, bytes: Option<u64>) {
-        self.policies.node.memory_limit = bytes;
-    }
-
-    /// Returns `cluster.slot_rule`, which applies only if this node takes part in forming a cluster.
-    pub fn slot_rule(&self) -> SlotRule {
-        self.policies.node.slot_rule
-    }
-
-    pub(crate) fn max_feature_level(&self) -> MaxFeatureLevel {
-        self.policies.node.max_feature_level
-    }
-
-    pub(crate) fn placement(&self) -> PlacementSettings {
-        self.policies.node.placement
-    }
-
     /// Returns `failover.after`, the time without a leader after which failover mode begins, if the
     /// mode is on.
     pub fn failover_after(&self) -> Option<Duration> {
@@ -252,7 +237,7 @@ impl Config {
 
     /// Returns the host and port at which clients reach the Redis listener that is bound to `bound`.
     pub(crate) fn advertised_resp(&self, bound: SocketAddr) -> (String, u16) {
-        match &self.policies.node.redis_identity.advertise {
+        match &self.redis_identity.advertise {
             Some(advertised) => advertised.clone(),
             None if bound.ip().is_unspecified() => {
                 (self.advertise.client.host.clone(), bound.port())
@@ -270,27 +255,6 @@ impl Config {
             .map(|proxy| (&*proxy.name, proxy.listen))
     }
 
-    /// Returns a message for each setting that is accepted but probably has no effect.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = &String> {
-        let proxies = self.policies.node.proxies.iter();
-        proxies.flat_map(|proxy| &proxy.warnings)
-    }
-
-    /// Returns whether an upstream has `limits_per: node`.
-    pub fn limits_per_node(&self, upstream: &str) -> bool {
-        self.policies.node.per_node_upstreams.contains(upstream)
-    }
-
-    /// Makes an upstream's limits apply to each node instead of the whole cluster.
-    pub fn set_limits_per_node(&mut self, upstream: &str, per_node: bool) {
-        let upstreams = &mut self.policies.node.per_node_upstreams;
-        if per_node {
-            upstreams.insert(upstream.to_owned());
-        } else {
-            upstreams.remove(upstream);
-        }
-    }
-
     /// Loads and validates a configuration. Of `environment`, it uses the `HOLDFAST__` variables
     /// and those that secrets refer to.
     pub fn load(
@@ -306,28 +270,6 @@ impl Config {
         Ok(config)
     }
 
-    /// Validates a file, and also returns notes on where it may rely on the behaviour of 0.1.0, and on
-    /// what `version: 2` would change. It reads the file only once, because that may be a pipe.
-    pub(crate) fn check(
-        file: &Path,
-        environment: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> (Result<Self, ConfigError>, Vec<Problem>) {
-        let environment = layers::environment(environment);
-        let tree = match layers::stack(Some(file), &environment, &Overrides::default()) {
-            Ok(tree) => tree,
-            Err(error) => return (Err(error), Vec::new()),
-        };
-        let loaded = sections::read(tree.clone(), &environment, false);
-        let of_version = match tree.get("version").map(|version| &version.value) {
-            None => version::notes(&tree),
-            Some(tree::Value::Integer(1)) => Vec::new(),
-            Some(_) => return (loaded, Vec::new()),
-        };
-        let mut notes = upgrade::notes(tree, loaded.as_ref().ok());
-        notes.extend(of_version);
-        (loaded, notes)
-    }
-
     /// Returns the settings that differ in `new` and cannot change without a restart.
     pub fn needs_restart_for(&self, new: &Self) -> Vec<&'static str> {
         let storage = Storage {
@@ -339,10 +281,7 @@ impl Config {
             discover: new.cluster.discover.clone(),
             ..self.cluster.clone()
         };
-        let (redis, new_redis) = (
-            &self.policies.node.redis_identity,
-            &new.policies.node.redis_identity,
-        );
+        let (redis, new_redis) = (&self.redis_identity, &new.redis_identity);
         let formation = |it: PlacementSettings| (it.replicas, it.region_copies);
         let changed = [
             ("`node`", self.node != new.node),
@@ -353,15 +292,10 @@ impl Config {
             ),
             (
                 "`cluster`",
-                cluster != new.cluster
-                    || self.slot_rule() != new.slot_rule()
-                    || formation(self.placement()) != formation(new.placement()),
+                cluster != new.cluster || formation(self.placement) != formation(new.placement),
             ),
             ("`storage`", storage != new.storage),
-            (
-                "`memory`",
-                self.memory != new.memory || self.memory_limit() != new.memory_limit(),
-            ),
+            ("`memory`", self.memory != new.memory),
             (
                 "the names and listeners of `proxies`",
                 !self.proxy_listeners().eq(new.proxy_listeners()),

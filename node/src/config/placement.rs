@@ -6,13 +6,36 @@ use super::{
     sections::{EXPECT_MAX, SIZE_MAX},
     tree::Value,
 };
-use crate::policy::PlacementSettings;
 
 /// Completes a sentence about placement.
 pub(crate) const MEMORY_ENGINE_REFUSAL: &str = "needs `storage.engine: rocksdb`: with the memory engine, a restart of a few nodes loses every copy of a shard. Use `holdfastd dev` to try it in memory";
 
 /// A lower rate is probably a wrong unit.
 const MOVE_RATE_MIN: u64 = 64 << 10;
+
+/// The placement settings in the `cluster` section of the configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct PlacementSettings {
+    /// The voters of each shard, or 0 to keep every shard on every node. Used only at formation.
+    pub(crate) replicas: u32,
+    /// Used only at formation.
+    pub(crate) region_copies: u32,
+    /// The bytes per second at which this node receives replicas.
+    pub(crate) move_rate: u64,
+    /// Set only in development clusters and simulations.
+    pub(crate) allows_memory_engine: bool,
+}
+
+impl Default for PlacementSettings {
+    fn default() -> Self {
+        Self {
+            replicas: 0,
+            region_copies: 1,
+            move_rate: 64 << 20,
+            allows_memory_engine: false,
+        }
+    }
+}
 
 pub(super) fn placement(
     fields: &mut Fields<'_>,

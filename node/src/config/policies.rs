@@ -71,7 +71,7 @@ pub(super) const POLICY: SectionKeys = SectionKeys::new(&[
 pub(super) const POLICY_DEFAULTS: SectionKeys = SectionKeys::new(POLICY.built.split_at(6).1);
 
 /// Keys that apply only to a policy with an upstream.
-const OF_UPSTREAMS: [&str; 12] = [
+const OF_UPSTREAMS: [&str; 11] = [
     "warm",
     "origin",
     "refresh",
@@ -79,7 +79,6 @@ const OF_UPSTREAMS: [&str; 12] = [
     "read",
     "min_recheck_interval",
     "keep",
-    "hard_timeout",
     "negative_ttl",
     "on_not_found",
     "accept",

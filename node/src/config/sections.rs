@@ -25,7 +25,7 @@ use super::{
     upstreams,
 };
 use crate::{
-    policy::{ConfigVersion, redis::RedisIdentity},
+    policy::redis::RedisIdentity,
     request::{Logged, Logging, auth::Access},
 };
 
@@ -103,7 +103,7 @@ pub(super) fn read(
     let problems = Problems::default();
     let shown = shown::shown(&tree);
     let mut top = Fields::open("", without_anchors(tree), &TOP, &problems);
-    let version = version(&mut top);
+    check_version(&mut top);
     let node_fields = top.section("node", &NODE);
     let has_name = node_fields.has("name");
     let (mut node, name_place, data_dir_place, role_place) = node(node_fields);
@@ -136,7 +136,7 @@ pub(super) fn read(
         &listen_places,
     );
     let mut cluster_fields = top.section("cluster", &CLUSTER);
-    let (cluster, slot_rule) = cluster(&mut cluster_fields);
+    let cluster = cluster(&mut cluster_fields);
     if node.role == Role::Learner && cluster.discover.is_empty() {
         problems.add(&role_place, "`node.role: learner` needs `cluster.discover`: a learner can only join an existing cluster");
     }
@@ -147,8 +147,7 @@ pub(super) fn read(
         storage.engine,
         is_development,
     );
-    let (max_feature_level, level_file) =
-        max_feature_level(&mut cluster_fields, slot_rule, placement);
+    let (max_feature_level, level_file) = max_feature_level(&mut cluster_fields);
     if !has_name {
         node.name = default_name(&node.data_dir, storage.engine, &name_place, &problems);
     }
@@ -157,7 +156,6 @@ pub(super) fn read(
     let may_be_public = security.insecure || is_closed[0];
     let proxies = proxies::proxies(
         top.take("proxies"),
-        version,
         &listen,
         may_be_public,
         &access,
@@ -168,26 +166,20 @@ pub(super) fn read(
     let mut policies = policies::policies(
         top.list("policies"),
         defaults,
-        version,
         logging.redact_keys,
         &declared,
         &proxies,
         &problems,
     );
-    policies.node.version = version;
     policies.node.proxies = proxies.into_iter().map(Arc::new).collect();
-    let (memory, memory_limit) = memory::memory(top.section("memory", &memory::MEMORY));
-    policies.node.memory_limit = memory_limit;
-    policies.node.slot_rule = slot_rule;
-    policies.node.placement = placement;
-    policies.node.max_feature_level = max_feature_level;
+    let memory = memory::memory(top.section("memory", &memory::MEMORY));
     policies.node.per_node_upstreams = declared.per_node();
     policies.node.retry_after = declared.retry_after();
     policies.node.failover =
-        failover::failover(top.section("failover", &failover::FAILOVER), memory_limit);
+        failover::failover(top.section("failover", &failover::FAILOVER), memory.limit);
     let (redis, master_names) = redis::redis(top.section("redis", &redis::REDIS));
     policies.node.redis = redis;
-    policies.node.redis_identity = RedisIdentity {
+    let redis_identity = RedisIdentity {
         advertise: advertise_resp.map(|address| (address.host, address.port)),
         master_names,
     };
@@ -204,8 +196,8 @@ pub(super) fn read(
             .unwrap_or_default(),
     };
     let cachish = doors::doors(top.section("doors", &doors::DOORS));
+    policies.node.cachish_keys = cachish.items.values().cloned().collect();
     let (limits, sets_max_connections) = limits::limits(top.section("limits", &limits::LIMITS));
-    policies.node.sets_max_connections = sets_max_connections;
     problems.finish()?;
     let [client, peer, admin] = listen_places;
     Ok(Config {
@@ -213,6 +205,9 @@ pub(super) fn read(
         listen,
         advertise,
         cluster,
+        placement,
+        max_feature_level,
+        redis_identity,
         detours: HashMap::new(),
         files: secrets
             .files
@@ -235,6 +230,7 @@ pub(super) fn read(
         drain,
         cachish,
         limits,
+        sets_max_connections,
         places: Places {
             name: name_place,
             data_dir: data_dir_place,
@@ -247,20 +243,24 @@ pub(super) fn read(
     })
 }
 
-fn version(top: &mut Fields<'_>) -> ConfigVersion {
+/// Accepts `version: 2`, which has no effect but keeps a file safe for a rollback to 0.1.4.
+fn check_version(top: &mut Fields<'_>) {
     let Some(tree) = top.take("version") else {
-        return ConfigVersion::V2;
+        return;
     };
     let reason = match tree.value {
-        Value::Integer(1) => return ConfigVersion::V1,
-        Value::Integer(2) => return ConfigVersion::V2,
-        Value::Integer(number @ 3..) => format!(
-            "{number} is unknown to this release, which reads versions 1 and 2: upgrade holdfastd, or write `version: 2`"
-        ),
-        _ => "must be 1 or 2, without quotes or a decimal point: write `version: 2`".to_owned(),
+        Value::Integer(2) => return,
+        Value::Integer(1) => {
+            "1 is no longer supported: write `version: 2` while the nodes still run 0.1.4, \
+            whose `check-config` lists what that changes, and then upgrade"
+                .to_owned()
+        }
+        Value::Integer(number @ 3..) => {
+            format!("{number} is unknown to this release: upgrade holdfastd, or write `version: 2`")
+        }
+        _ => "must be 2, without quotes or a decimal point: write `version: 2`".to_owned(),
     };
     top.report(&tree.place, "version", &reason);
-    ConfigVersion::V2
 }
 
 /// Removes the top-level `x-…` keys, which hold YAML anchors as in Compose files.
@@ -480,7 +480,7 @@ fn reachable(text: &str) -> Result<Address, String> {
     Ok(address)
 }
 
-fn cluster(fields: &mut Fields<'_>) -> (Cluster, SlotRule) {
+fn cluster(fields: &mut Fields<'_>) -> Cluster {
     let had_expect = fields.has("expect");
     let expect = fields.integer("expect", 1..=EXPECT_MAX);
     let discover_place = fields.place_of("discover");
@@ -518,14 +518,14 @@ fn cluster(fields: &mut Fields<'_>) -> (Cluster, SlotRule) {
     let regions = fields.texts("leader_regions");
     let leader_regions = each_once("leader_regions", regions, fields.problems, named);
     let autopilot = autopilot(fields.section("autopilot", &AUTOPILOT));
-    let cluster = Cluster {
+    Cluster {
         expect: expect.map_or(1, |set| set.value),
         discover,
         leader_regions,
         autopilot,
         shards,
-    };
-    (cluster, slot_rule)
+        slot_rule,
+    }
 }
 
 fn autopilot(mut fields: Fields<'_>) -> Autopilot {

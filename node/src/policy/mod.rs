@@ -39,15 +39,11 @@ pub(crate) use crate::upstream::directives::{ExplicitSettings, millis};
 use crate::upstream::{CacheDirectives, secret::Secrets, template::TextTemplate};
 
 /// The configured policies, in matching order.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Policies {
     declared: Arc<[Policy]>,
-    /// One for each declared policy.
-    explicit: Arc<[ExplicitSettings]>,
     /// One for each declared policy, or none if the policies were built in code.
     sources: Arc<[SourceHash]>,
-    /// One for each declared policy, and then one for all other keys.
-    retention: Arc<[Retention]>,
     prefix_index: Arc<PrefixIndex>,
     /// Whether every key may be evicted, in database 0 and in the others.
     evicts_all_keys: [bool; 2],
@@ -56,58 +52,19 @@ pub struct Policies {
     pub(crate) node: NodeSettings,
 }
 
-/// The policy hash is that of this text, which must stay as in earlier releases unless the policies use
-/// a newer setting. Nodes may differ in their sources.
-impl std::fmt::Debug for Policies {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            declared,
-            explicit,
-            sources: _,
-            retention,
-            prefix_index,
-            evicts_all_keys: _,
-            others,
-            node,
-        } = self;
-        f.debug_struct("Policies")
-            .field("declared", declared)
-            .field("explicit", explicit)
-            .field("retention", retention)
-            .field("prefix_index", prefix_index)
-            .field("others", others)
-            .field("node", node)
-            .finish()
-    }
-}
-
-/// Settings that `Config` carries here, because its own fields are public and so cannot grow. They
-/// may differ between nodes, so `Debug`, and with it the policy hash, leaves them out.
-#[derive(Clone, Default)]
+/// The settings beside the policies that reads and fetches need, and that a reload replaces with them. They may
+/// differ between nodes, so the policy hash leaves them out.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct NodeSettings {
-    pub(crate) version: ConfigVersion,
-    pub(crate) memory_limit: Option<u64>,
-    /// If false, `limits.max_connections` follows the memory limit.
-    pub(crate) sets_max_connections: bool,
     pub(crate) failover: FailoverSettings,
     pub(crate) redis: redis::RedisSettings,
-    pub(crate) redis_identity: redis::RedisIdentity,
     pub(crate) proxies: Vec<Arc<proxy::ProxySettings>>,
-    pub(crate) slot_rule: holdfast_proto::SlotRule,
-    pub(crate) placement: PlacementSettings,
-    pub(crate) max_feature_level: holdfast_raft::MaxFeatureLevel,
+    /// The keys of the cachish API's items.
+    pub(crate) cachish_keys: std::collections::BTreeSet<Bytes>,
     /// The upstreams with `limits_per: node`.
     pub(crate) per_node_upstreams: std::collections::BTreeSet<String>,
     /// The `retry_after` of each upstream that sets it.
     pub(crate) retry_after: std::collections::BTreeMap<String, RetryAfterScope>,
-}
-
-/// The top-level `version`. A later one enables behaviour that could break an earlier configuration.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum ConfigVersion {
-    V1,
-    #[default]
-    V2,
 }
 
 /// The scope of the delay that the `Retry-After` of a 429 or 403 requests.
@@ -117,43 +74,13 @@ pub(crate) enum RetryAfterScope {
     Key,
 }
 
-/// The placement settings in the `cluster` section of the configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct PlacementSettings {
-    /// The voters of each shard, or 0 to keep every shard on every node. Used only at formation.
-    pub(crate) replicas: u32,
-    /// Used only at formation.
-    pub(crate) region_copies: u32,
-    /// The bytes per second at which this node receives replicas.
-    pub(crate) move_rate: u64,
-    /// Set only in development clusters and simulations.
-    pub(crate) allows_memory_engine: bool,
-}
-
-impl Default for PlacementSettings {
-    fn default() -> Self {
-        Self {
-            replicas: 0,
-            region_copies: 1,
-            move_rate: 64 << 20,
-            allows_memory_engine: false,
-        }
-    }
-}
-
 /// The `failover` section of the configuration.
-#[derive(Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FailoverSettings {
     /// The time without a leader after which failover mode begins. `None` turns it off.
     pub(crate) after: Option<Duration>,
     /// The size of the overlay. Defaults to a share of the memory limit.
     pub(crate) max_bytes: Option<u64>,
-}
-
-impl std::fmt::Debug for NodeSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NodeSettings").finish_non_exhaustive()
-    }
 }
 
 /// One policy, every parameter resolved.
@@ -209,30 +136,18 @@ pub struct Policy {
     pub redact_keys: bool,
     /// Tag templates. They use no secrets, and only captures that the pattern has.
     pub tags: Vec<TextTemplate>,
+    pub(crate) retention: Retention,
+    pub(crate) explicit: ExplicitSettings,
 }
 
-/// The space that a policy's entries may take, and whether they give way. It is kept beside
-/// [`Policy`], whose fields are public and so cannot grow.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+/// The space that a policy's entries may take, and whether they give way.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Retention {
     pub(crate) eviction: Eviction,
     /// The quota on the logical size of all matching entries, over all shards.
     pub(crate) max_bytes: Option<u64>,
     /// Whether these settings and `max_value_bytes` also apply outside database 0.
     pub(crate) in_all_databases: bool,
-}
-
-/// Part of the policy hash, so a newer setting shows only if it is used.
-impl std::fmt::Debug for Retention {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut text = f.debug_struct("Retention");
-        text.field("eviction", &self.eviction)
-            .field("max_bytes", &self.max_bytes);
-        if self.in_all_databases {
-            text.field("in_all_databases", &self.in_all_databases);
-        }
-        text.finish()
-    }
 }
 
 /// Which of a policy's entries may be evicted.
@@ -418,36 +333,23 @@ impl Policies {
 
     /// Returns the settings that the policy of `key` sets explicitly.
     pub(crate) fn explicit(&self, key: &[u8]) -> ExplicitSettings {
-        self.position(key)
-            .map_or_else(ExplicitSettings::default, |position| {
-                self.explicit[position]
-            })
-    }
-
-    /// Returns how long a read waits for a refresh of a value that is past `stale_while_revalidate`.
-    pub(crate) fn refresh_wait(&self, key: &[u8], policy: &Policy) -> Duration {
-        if self.node.version >= ConfigVersion::V2 && !self.explicit(key).soft_timeout {
-            policy.hard_timeout
-        } else {
-            policy.soft_timeout
-        }
+        self.storing(key).unwrap_or(&self.others).explicit
     }
 
     /// Returns the retention of the key's policy, or the default one.
     pub(crate) fn retention(&self, key: &[u8]) -> Retention {
-        self.retention[self.position(key).unwrap_or(self.declared.len())]
+        self.storing(key).unwrap_or(&self.others).retention
     }
 
     /// Returns the quota of each declared policy.
     pub(crate) fn quotas(&self) -> impl Iterator<Item = Option<u64>> {
-        let declared = self.retention.iter().take(self.declared.len());
-        declared.map(|retention| retention.max_bytes)
+        self.iter().map(|policy| policy.retention.max_bytes)
     }
 
     /// Returns whether any policy, or the default for keys without one, evicts values that clients Set.
     pub(crate) fn evicts_client_values(&self) -> bool {
-        let mut all = self.retention.iter();
-        all.any(|retention| retention.eviction == Eviction::All)
+        let mut all = self.iter().chain([&*self.others]);
+        all.any(|policy| policy.retention.eviction == Eviction::All)
     }
 
     /// Returns whether every key of a database may be evicted, whoever wrote it.
@@ -457,8 +359,9 @@ impl Policies {
 
     /// Returns disjoint prefixes that cover the stored keys of the policy at `position`.
     pub(crate) fn stored_prefixes(&self, position: usize) -> Vec<Bytes> {
-        let prefix = Bytes::from(self.declared[position].pattern.literal_prefix());
-        if !self.retention[position].in_all_databases || database::MARKER.starts_with(&prefix) {
+        let policy = &self.declared[position];
+        let prefix = Bytes::from(policy.pattern.literal_prefix());
+        if !policy.retention.in_all_databases || database::MARKER.starts_with(&prefix) {
             return vec![prefix];
         }
         let databases = (0..DATABASES).filter_map(Database::new);
@@ -473,7 +376,8 @@ impl Policies {
         }
         let name = database::name(key);
         self.prefix_index.first(name, |place| {
-            self.retention[place].in_all_databases && self.declared[place].pattern.matches(name)
+            let policy = &self.declared[place];
+            policy.retention.in_all_databases && policy.pattern.matches(name)
         })
     }
 
@@ -490,48 +394,33 @@ impl Policies {
         self.declared.iter()
     }
 
-    pub(crate) fn new(
-        declared: impl Iterator<Item = (Policy, ExplicitSettings, Retention)>,
-        (others, others_retention): (Policy, Retention),
-    ) -> Self {
-        let (declared, explicit, mut retention): (Vec<Policy>, Vec<_>, Vec<_>) = declared.collect();
-        retention.push(others_retention);
+    pub(crate) fn new(declared: Vec<Policy>, others: Policy) -> Self {
         let patterns = declared.iter().map(|policy| &policy.pattern);
         Self {
             prefix_index: Arc::new(PrefixIndex::of(patterns)),
             evicts_all_keys: [true, false]
-                .map(|is_default| evicts_all_keys(&declared, &retention, is_default)),
+                .map(|is_default| evicts_all_keys(&declared, &others, is_default)),
             declared: declared.into(),
-            explicit: explicit.into(),
             sources: Vec::new().into(),
-            retention: retention.into(),
             others: Arc::new(others),
             node: NodeSettings::default(),
         }
     }
 }
 
-/// `retention` ends with that of the keys that match no policy.
-fn evicts_all_keys(
-    declared: &[Policy],
-    retention: &[Retention],
-    is_default_database: bool,
-) -> bool {
+fn evicts_all_keys(declared: &[Policy], others: &Policy, is_default_database: bool) -> bool {
     // No key is empty.
     let any_key = Glob::parse("?*").unwrap_or_default();
-    for (position, own) in retention.iter().enumerate() {
-        let policy = declared.get(position);
-        if policy.is_some() && !is_default_database && !own.in_all_databases {
-            continue;
-        }
-        if own.eviction != Eviction::All {
+    let applies = |policy: &&Policy| is_default_database || policy.retention.in_all_databases;
+    for policy in declared.iter().filter(applies) {
+        if policy.retention.eviction != Eviction::All {
             return false;
         }
-        if policy.is_some_and(|policy| policy.pattern.covers(&any_key)) {
-            break;
+        if policy.pattern.covers(&any_key) {
+            return true;
         }
     }
-    true
+    others.retention.eviction == Eviction::All
 }
 
 impl Default for Policies {
@@ -540,21 +429,9 @@ impl Default for Policies {
     }
 }
 
-/// In a policy that is built in code, a setting counts as explicit if it differs from the default.
 impl FromIterator<Policy> for Policies {
     fn from_iter<I: IntoIterator<Item = Policy>>(policies: I) -> Self {
-        let default = Policy::new(Glob::default(), "");
-        let declared = policies.into_iter().map(|policy| {
-            let explicit = ExplicitSettings {
-                stale_while_revalidate: policy.stale_while_revalidate
-                    != default.stale_while_revalidate,
-                stale_if_error: policy.stale_if_error != default.stale_if_error,
-                on_not_found: policy.on_not_found != default.on_not_found,
-                ..ExplicitSettings::default()
-            };
-            (policy, explicit, Retention::default())
-        });
-        Self::new(declared, (default.clone(), Retention::default()))
+        Self::new(Vec::from_iter(policies), Policy::new(Glob::default(), ""))
     }
 }
 
@@ -582,7 +459,7 @@ impl Policy {
             read: Read::RefreshAhead,
             fetch_on_miss: FetchOnMiss::Sync,
             placeholder: None,
-            stale_while_revalidate: Window::For(600 * SECOND),
+            stale_while_revalidate: Window::For(10 * SECOND),
             stale_if_error: Window::For(30 * DAY),
             keep: Window::For(3_600 * SECOND),
             soft_timeout: SECOND / 10,
@@ -597,6 +474,17 @@ impl Policy {
             max_value_bytes: VALUE_BYTES_DEFAULT as u64,
             redact_keys: false,
             tags: Vec::new(),
+            retention: Retention::default(),
+            explicit: ExplicitSettings::default(),
+        }
+    }
+
+    /// Returns how long a read waits for the refresh of a value that is no longer served at once.
+    pub(crate) fn refresh_wait(&self) -> Duration {
+        if self.explicit.soft_timeout {
+            self.soft_timeout
+        } else {
+            self.hard_timeout
         }
     }
 
@@ -818,7 +706,7 @@ mod tests {
                 lifetime.stale_while_revalidate_ms,
                 lifetime.stale_if_error_ms
             ),
-            (600_000, FOREVER)
+            (10_000, FOREVER)
         );
         assert_eq!(
             policy
@@ -868,8 +756,8 @@ mod tests {
         };
         assert_eq!(life(0), [0, 0, 0]);
         assert_eq!(life(30), [30_000, 0, 0]);
-        assert_eq!(life(100), [60_000, 40_000, 40_000]);
-        assert_eq!(life(3_600), [60_000, 600_000, 3_540_000]);
+        assert_eq!(life(100), [60_000, 10_000, 40_000]);
+        assert_eq!(life(3_600), [60_000, 10_000, 3_540_000]);
     }
 
     #[test]

@@ -83,7 +83,7 @@ fn late_lead_ms(usual_fetch: Duration) -> Millis {
 }
 
 impl Policy {
-    /// Returns whether `by_rate` acts like `on_access` for a value under `version: 2`. `None` stands for a
+    /// Returns whether `by_rate` acts like `on_access` for a value. `None` stands for a
     /// cached "not found". Jitter and age do not count, so that a key does not alternate between the two.
     pub(crate) fn is_short_lived(&self, caching: Option<&CacheDirectives>) -> bool {
         let lifetime = caching.map_or(self.negative_ttl, |caching| {

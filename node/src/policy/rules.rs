@@ -52,7 +52,7 @@ pub type CurrentRules = Arc<ArcSwap<Rules>>;
 
 impl Rules {
     pub fn new(policies: Policies, upstreams: Upstreams) -> Self {
-        let hash = xxh3_64(format!("{policies:?}").as_bytes());
+        let hash = xxh3_64(format!("{:?} {:?}", policies.declared, policies.others).as_bytes());
         let sources_hash = xxh3_64(format!("{hash} {:?}", policies.sources).as_bytes());
         Self {
             policies,
@@ -171,6 +171,14 @@ impl Rules {
         }
     }
 
+    /// Returns whether an invalidation has ended the entry's stale window. Only one that the policy sets
+    /// outlasts it.
+    pub(crate) fn ends_at_invalidation(&self, key: &[u8], view: &View, now: Millis) -> bool {
+        view.is_invalidated()
+            && view.phase(now) != Phase::Fresh
+            && !self.policies.explicit(key).stale_while_revalidate
+    }
+
     /// Returns whether a stale entry may be served only after a fetch has failed.
     pub(crate) fn must_revalidate(
         &self,
@@ -185,7 +193,9 @@ impl Rules {
         }
         let is_required_by_proxy = |proxy: &ProxySettings| {
             let explicit = self.policies.explicit(key);
-            proxy.is_for_outages(key, view, policy, explicit, now) || proxy.is_superseded(view)
+            proxy.is_for_outages(key, view, policy, explicit, now)
+                || proxy.is_superseded(view)
+                || self.ends_at_invalidation(key, view, now)
         };
         let is_required_by_origin = || {
             let stored = view.directives();

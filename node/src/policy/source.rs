@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use holdfast_proto::{Feature, timeline::Millis};
+use holdfast_proto::timeline::Millis;
 use holdfast_raft::{Replicas, View};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,12 +27,8 @@ impl SourceHash {
     }
 
     /// Returns the fingerprint to store with a fetched value.
-    pub(crate) fn stored(self, feature_level: u32) -> u32 {
-        if Feature::FetchSources.is_in(feature_level) {
-            self.0
-        } else {
-            0
-        }
+    pub(crate) fn stored(self) -> u32 {
+        self.0
     }
 
     /// Returns whether the entry came from another source.

@@ -9,7 +9,7 @@ use holdfast_raft::View;
 use super::AccessTimes;
 use crate::{
     access_times::{KeyHash, ReadScale},
-    policy::{ConfigVersion, Policies},
+    policy::Policies,
     upstream::directives::interpret,
 };
 
@@ -93,7 +93,7 @@ pub(crate) fn is_wanted(
     if goes_by_rate(key, view, policies) {
         return times.rate(key, view, now).expects_read();
     }
-    // A `by_rate` key gets here only with a short lifetime, under version 2.
+    // A `by_rate` key gets here only with a short lifetime.
     let is_short_lived = policies.explicit(key).refreshes_by_rate;
     times.was_read_since(key, view) && !(is_short_lived && is_futile(times, key, view, now))
 }
@@ -101,8 +101,8 @@ pub(crate) fn is_wanted(
 /// Returns whether the key's read rate decides on the refresh of this value.
 pub(crate) fn goes_by_rate(key: &Key, view: &View, policies: &Policies) -> bool {
     let explicit = policies.explicit(key);
-    if !explicit.refreshes_by_rate || policies.node.version < ConfigVersion::V2 {
-        return explicit.refreshes_by_rate;
+    if !explicit.refreshes_by_rate {
+        return false;
     }
     policies.of(key).is_some_and(|policy| {
         let stored = view.directives().unwrap_or_default();
@@ -146,7 +146,7 @@ mod tests {
         let file = directory.path().join("holdfastd.yaml");
         let upstreams = "upstreams: {u: {http: {url: 'http://h/{key}'}}}";
         let policy = format!("{{match: k, upstream: u, ttl: 1s, {settings}}}");
-        let yaml = format!("version: 2\n{upstreams}\npolicies: [{policy}]");
+        let yaml = format!("{upstreams}\npolicies: [{policy}]");
         std::fs::write(&file, yaml).unwrap();
         let config = Config::load(Some(&file), [], &Overrides::default()).unwrap();
         let view = View::from(EntryRecord {

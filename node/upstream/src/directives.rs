@@ -11,7 +11,7 @@ use super::CacheDirectives;
 
 /// The settings that a policy or `policy_defaults` sets explicitly. An explicit value takes
 /// precedence over the upstream in cases where the built-in default does not.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExplicitSettings {
     pub stale_while_revalidate: bool,
     pub stale_if_error: bool,
@@ -30,26 +30,6 @@ pub struct ExplicitSettings {
     /// A proxy's `default_ttl` applies, and the policy itself sets no `stale_while_revalidate`. A response
     /// that states no lifetime then has no stale window.
     pub has_strict_ttl: bool,
-}
-
-/// Part of the policy hash, so a newer setting shows only if it is used.
-impl std::fmt::Debug for ExplicitSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut text = f.debug_struct("ExplicitSettings");
-        text.field("stale_while_revalidate", &self.stale_while_revalidate)
-            .field("stale_if_error", &self.stale_if_error)
-            .field("on_not_found", &self.on_not_found);
-        if !self.min_recheck_interval.is_zero() {
-            text.field("min_recheck_interval", &self.min_recheck_interval);
-        }
-        if self.refreshes_by_rate {
-            text.field("refreshes_by_rate", &true);
-        }
-        if self.has_strict_ttl {
-            text.field("has_strict_ttl", &true);
-        }
-        text.finish()
-    }
 }
 
 /// Returns the times that the directives dictate. `None` leaves a time to the policy.

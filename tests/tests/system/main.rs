@@ -16,7 +16,6 @@ mod operations;
 #[cfg(feature = "rocksdb")]
 mod placement;
 mod refresh;
-mod released_paths;
 mod storage;
 mod tidy;
 mod upstream;

@@ -121,7 +121,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        policy::{ExplicitSettings, Policies, Policy, Retention, glob::Glob},
+        policy::{Policies, Policy, glob::Glob},
         upstream::Upstreams,
     };
 
@@ -130,16 +130,12 @@ mod tests {
 
     /// Returns the leader's forecast for a value with a TTL of a minute, after reads this many seconds ago.
     fn after(refresh: Refresh, by_rate: bool, reads: &[u64]) -> v1::RefreshForecast {
-        let policy = Policy {
+        let mut policy = Policy {
             refresh,
             ..Policy::new(Glob::default(), "db")
         };
-        let settings = ExplicitSettings {
-            refreshes_by_rate: by_rate,
-            ..ExplicitSettings::default()
-        };
-        let declared = [(policy.clone(), settings, Retention::default())];
-        let policies = Policies::new(declared.into_iter(), (policy, Retention::default()));
+        policy.explicit.refreshes_by_rate = by_rate;
+        let policies = Policies::from_iter([policy]);
         let rules = Rules::new(policies, Upstreams::default());
         let view = View::from(EntryRecord {
             fetched_at_ms: FETCHED_AT,

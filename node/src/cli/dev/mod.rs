@@ -34,9 +34,7 @@ use super::process::{CliError, Signals, load, path_parser};
 use crate::{
     config::{Config, ConfigError, Engine, Overrides, Place},
     net::{BoundSocket, ListenError, resources},
-    policy::ConfigVersion,
     server::{Node, StartError, resident_target},
-    upstream::http::reverse::Fallback,
 };
 
 const PORTS_PER_NODE: u16 = 10;
@@ -54,7 +52,7 @@ const DISK_SHARE_PERCENT: u64 = 80;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
-pub struct Arguments {
+pub(crate) struct Arguments {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: u16,
@@ -78,8 +76,7 @@ pub struct Arguments {
     /// Directory for the nodes' data; defaults to a temporary directory that is removed on exit
     #[arg(long, value_name = "DIR", value_parser = path_parser())]
     data_dir: Option<PathBuf>,
-    /// Configuration file (YAML) for all nodes; `dev` overrides names, addresses and directories.
-    /// Without a file, the nodes use `version: 2`
+    /// Configuration file (YAML) for all nodes; `dev` overrides names, addresses and directories
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     config: Option<PathBuf>,
     /// Fetch matching keys from a URL, such as 'user/*=http://127.0.0.1:8000/users/{1}'
@@ -88,7 +85,7 @@ pub struct Arguments {
     /// Put a caching proxy in front of the HTTP API at this base URL, on each node's client port + 3. It uses `fallback: public`
     #[arg(long, value_name = "URL")]
     proxy: Option<String>,
-    /// How long the proxy reuses a response that states no lifetime, such as 30s. With 0s, it asks the API
+    /// How long the proxy reuses a response that states no lifetime, such as 30s. By default, it asks the API
     /// every time, and serves the last response only in an outage
     #[arg(long, value_name = "DURATION", requires = "proxy")]
     default_ttl: Option<String>,
@@ -101,7 +98,7 @@ pub struct Arguments {
 
 /// A failure to set up the development cluster.
 #[derive(Debug, thiserror::Error)]
-pub enum DemoError {
+pub(crate) enum DemoError {
     #[error("cannot start the demo upstream: {0}")]
     Upstream(io::Error),
     #[error("cannot start the simulated link between regions: {0}")]
@@ -371,12 +368,6 @@ impl Arguments {
         let mut config = load(self.config.as_deref(), &overrides)?;
         // The file's proxies, too, need another port on each node.
         for proxy in config.policies.node.proxies.iter_mut().map(Arc::make_mut) {
-            // Under version 2, `none` is the user's choice.
-            let lacks_fallback =
-                proxy.version == ConfigVersion::V1 && proxy.fallback == Fallback::None;
-            if self.proxy.is_some() && &*proxy.name == PROXY && lacks_fallback {
-                proxy.fallback = Fallback::Public;
-            }
             let port = proxy.listen.port();
             if port != 0 {
                 proxy
@@ -395,11 +386,9 @@ impl Arguments {
     fn share(&self, config: &mut Config, data_dir: &Path) {
         let nodes = u64::from(self.nodes);
         // `memory.max_bytes` is per node, and so is the limit that it implies.
-        if config.memory_limit().is_some() || config.memory.max_bytes.is_none() {
-            let limit = config
-                .memory_limit()
-                .unwrap_or_else(resources::memory_bytes);
-            config.set_memory_limit(Some(limit / nodes));
+        if config.memory.limit.is_some() || config.memory.max_bytes.is_none() {
+            let limit = config.memory.limit.unwrap_or_else(resources::memory_bytes);
+            config.memory.limit = Some(limit / nodes);
         }
         // The memory engine's quota follows from the memory limit.
         let uses_disk = cfg!(feature = "rocksdb") && config.storage.engine == Engine::Rocksdb;
@@ -560,34 +549,13 @@ mod tests {
         let config =
             |line: &[&str]| arguments(line).config_of(1, dir.path(), &Overrides::default());
         let placed = config(&["--shards", "7", "--slot-rule", "redis", "--replicas", "3"]).unwrap();
-        assert_eq!((placed.cluster.shards, placed.placement().replicas), (7, 3));
-        assert_eq!(placed.slot_rule().name(), "redis");
+        assert_eq!((placed.cluster.shards, placed.placement.replicas), (7, 3));
+        assert_eq!(placed.cluster.slot_rule.name(), "redis");
         let error = config(&["--replicas", "3"]).unwrap_err().to_string();
         assert!(
             error.contains("--replicas") && error.contains("more than one shard"),
             "{error}"
         );
-    }
-
-    #[test]
-    fn version_is_2_unless_a_file_is_given() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("own.yaml");
-        let strict = "version: 2\nproxies: {api: {fallback: none}}";
-        for (yaml, expected) in [
-            (None, (ConfigVersion::V2, Fallback::Public)),
-            (Some(""), (ConfigVersion::V1, Fallback::Public)),
-            (Some(strict), (ConfigVersion::V2, Fallback::None)),
-        ] {
-            let mut line = vec!["--proxy", "http://127.0.0.1:8000"];
-            if let Some(yaml) = yaml {
-                std::fs::write(&file, yaml).unwrap();
-                line.extend(["--config", file.to_str().unwrap()]);
-            }
-            let config = arguments(&line).config_of(1, dir.path(), &Overrides::default());
-            let node = config.unwrap().policies.node;
-            assert_eq!((node.version, node.proxies[0].fallback), expected);
-        }
     }
 
     #[test]

@@ -109,10 +109,10 @@ pub(crate) fn run(arguments: &Restore) -> Result<(), CliError> {
 }
 
 fn shape(config: &Config) -> ClusterShape {
-    let placement = config.placement();
+    let placement = config.placement;
     ClusterShape {
         shards: u32::from(config.cluster.shards),
-        slot_rule: config.slot_rule(),
+        slot_rule: config.cluster.slot_rule,
         voters: config.cluster.expect,
         replicas: placement.replicas,
         region_copies: placement.region_copies,

@@ -185,7 +185,7 @@ fn memory_limit_must_leave_room_beside_the_memory_tier() {
 #[test]
 fn memory_limit_changes_only_with_a_restart() {
     let [old, new] = ["1GiB", "2GiB"].map(|limit| load(&format!("memory: {{limit: {limit}}}\n")));
-    assert_eq!(new.memory_limit(), Some(2 << 30));
+    assert_eq!(new.memory.limit, Some(2 << 30));
     assert_eq!(old.needs_restart_for(&new), ["`memory`"]);
 }
 
@@ -270,12 +270,12 @@ fn an_upstream_has_one_url_or_several_and_the_near_ones_come_first() {
     let endpoints = "endpoints: [{url: 'http://a/'}, {url: 'http://b/', region: us}, {url: 'http://c/', region: eu}, {url: 'http://d/', region: us}]";
     let of = |region: &str| {
         let config = load(&format!("node: {{region: {region}}}\n{}", http(endpoints)));
-        let urls = super::http(&config).urls.clone();
+        let urls = super::http(&config).urls().cloned();
         let host = |url: UrlTemplate| {
             let url = url.fill(&Key::new("k").unwrap(), &[]).unwrap();
             url.host_str().unwrap().to_owned()
         };
-        urls.into_iter().map(host).collect::<String>()
+        urls.map(host).collect::<String>()
     };
     assert_eq!([of("us"), of("eu"), of("ap")], ["bdac", "cabd", "abcd"]);
 }
@@ -292,17 +292,22 @@ fn default_by_rate_gives_way_to_a_threshold() {
         (threshold, "refresh: by_rate", true),
     ] {
         let policy = policy_with(own);
-        let yaml = format!("version: 2\npolicy_defaults: {{{defaults}}}\n{policy}");
+        let yaml = format!("policy_defaults: {{{defaults}}}\n{policy}");
         let explicit = load(&yaml).policies.explicit(b"a/b");
         assert_eq!(explicit.refreshes_by_rate, is_by_rate, "{yaml}");
     }
 }
 
 #[test]
-fn unknown_version_is_refused() {
+fn other_versions_are_refused() {
+    refused(
+        "version: 1\n",
+        1,
+        "write `version: 2` while the nodes still run 0.1.4",
+    );
     refused("version: 3\n", 1, "3 is unknown to this release");
     for version in ["0", "'2'", "2.1", "v2"] {
-        refused(&format!("version: {version}\n"), 1, "must be 1 or 2");
+        refused(&format!("version: {version}\n"), 1, "must be 2");
     }
 }
 

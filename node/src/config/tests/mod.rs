@@ -13,9 +13,7 @@ mod refusals;
 mod requests;
 mod security;
 mod sources;
-mod upgrade;
 mod variables;
-mod version;
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -105,14 +103,17 @@ fn without_places(config: &Config) -> String {
         drain,
         cachish,
         limits,
+        placement,
+        max_feature_level,
+        redis_identity,
+        sets_max_connections: _,
         detours: _,
         places: _,
         files: _,
         shown: _,
     } = config;
-    let (memory_limit, failover_after) = (config.memory_limit(), config.failover_after());
     format!(
-        "{node:?} {listen:?} {advertise:?} {cluster:?} {secrets:?} {upstreams:?} {policies:?} {storage:?} {memory:?} {memory_limit:?} {reads:?} {failover_after:?} {security:?} {tls:?} {access:?} {logging:?} {drain:?} {cachish:?} {limits:?}"
+        "{node:?} {listen:?} {advertise:?} {cluster:?} {secrets:?} {upstreams:?} {policies:?} {storage:?} {memory:?} {placement:?} {max_feature_level:?} {redis_identity:?} {reads:?} {security:?} {tls:?} {access:?} {logging:?} {drain:?} {cachish:?} {limits:?}"
     )
 }
 
@@ -146,6 +147,7 @@ fn empty_configuration_uses_the_defaults() {
             expect: 1,
             discover: vec![],
             shards: 1,
+            slot_rule: SlotRule::WholeKey,
             leader_regions: vec![],
             autopilot: Autopilot::default(),
         }
@@ -170,10 +172,13 @@ fn empty_configuration_uses_the_defaults() {
 fn the_documented_configuration_is_the_defaults() {
     let none = Config::load(None, [], &Overrides::default()).unwrap();
     let documented = load(DEFAULT_YAML);
-    let bare = load("version: 2");
-    assert_eq!(documented.policies.node.version, bare.policies.node.version);
-    assert_eq!(without_places(&documented), without_places(&bare));
-    for empty in ["", "# nothing\n", "node:\nlisten: {}\npolicies:\n"] {
+    assert_eq!(without_places(&documented), without_places(&none));
+    for empty in [
+        "",
+        "version: 2",
+        "# nothing\n",
+        "node:\nlisten: {}\npolicies:\n",
+    ] {
         assert_eq!(
             without_places(&load(empty)),
             without_places(&none),
@@ -235,7 +240,7 @@ fn the_documented_examples_load_and_show_the_defaults() {
 
     // The policy of two lines has the same values as the one that says all of them.
     let bare = load(
-        "version: 2\nupstreams: {profiles: {http: {url: 'http://h/'}}}\npolicies:\n- {match: user/*/profile, upstream: profiles, tags: ['user:{1}']}\n",
+        "upstreams: {profiles: {http: {url: 'http://h/'}}}\npolicies:\n- {match: user/*/profile, upstream: profiles, tags: ['user:{1}']}\n",
     );
     assert_eq!(
         format!("{:?}", Vec::from_iter(bare.policies.iter())),
@@ -332,9 +337,10 @@ fn every_key_is_documented() {
 #[test]
 fn upstream_limits_are_per_cluster_unless_set() {
     let with = |scope: &str| format!("{UPSTREAM}    limits_per: {scope}\n");
-    assert!(!load(UPSTREAM).limits_per_node("u"));
-    assert!(!load(&with("cluster")).limits_per_node("u"));
-    assert!(load(&with("node")).limits_per_node("u"));
+    let is_per_node = |yaml: &str| load(yaml).policies.node.per_node_upstreams.contains("u");
+    assert!(!is_per_node(UPSTREAM));
+    assert!(!is_per_node(&with("cluster")));
+    assert!(is_per_node(&with("node")));
     refusals::refused(&with("shard"), 5, "`cluster` or `node`");
 }
 

@@ -10,7 +10,7 @@ fn cluster(expect: u32, settings: &str) -> String {
 #[test]
 fn every_node_holds_every_shard_by_default() {
     for yaml in ["", "cluster: {replicas: all}\n"] {
-        let placement = load(yaml).placement();
+        let placement = load(yaml).placement;
         assert_eq!((placement.replicas, placement.region_copies), (0, 1));
         assert_eq!(placement.move_rate, 64 << 20);
     }
@@ -20,8 +20,8 @@ fn every_node_holds_every_shard_by_default() {
 fn only_the_move_rate_and_discovery_can_be_reloaded() {
     let with = |settings: &str| load(&cluster(5, &format!("shards: 7\n  {settings}")));
     let (three, slow) = (with("replicas: 3"), with("replicas: 3\n  move_rate: 1MiB"));
-    assert_eq!(three.placement().replicas, 3);
-    assert_eq!(slow.placement().move_rate, 1 << 20);
+    assert_eq!(three.placement.replicas, 3);
+    assert_eq!(slow.placement.move_rate, 1 << 20);
     assert!(three.needs_restart_for(&slow).is_empty());
     assert!(
         load("")
@@ -52,5 +52,5 @@ fn placement_in_memory_is_only_for_development() {
     let yaml = cluster(3, "replicas: 3\n  shards: 7") + "storage: {engine: memory}\n";
     refused(&yaml, 4, "needs `storage.engine: rocksdb`");
     let development = Fixture::new(&yaml).overrides(Overrides::default().for_development());
-    assert_eq!(development.load().unwrap().placement().replicas, 3);
+    assert_eq!(development.load().unwrap().placement.replicas, 3);
 }

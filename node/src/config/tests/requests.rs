@@ -41,7 +41,7 @@ fn proxy_is_an_http_address_with_a_secret_password() {
         "http://a%40b:${secret:s}@p:1",
     ] {
         let spec = right(&format!("proxy: '{proxy}'"));
-        assert!(spec.urls[0].proxy.is_some(), "{proxy}");
+        assert!(spec.proxy.is_some(), "{proxy}");
     }
     for proxy in [
         "p:3128",
@@ -78,7 +78,7 @@ fn proxy_is_an_http_address_with_a_secret_password() {
 fn heroku_preset_takes_a_proxy() {
     let (_secrets, yaml) =
         upstream("heroku: {app: a, token: '${secret:s}', config_vars: [A], proxy: 'http://p:1'}");
-    assert!(http(&load(&yaml)).urls[0].proxy.is_some());
+    assert!(http(&load(&yaml)).proxy.is_some());
 }
 
 #[test]
@@ -256,7 +256,10 @@ fn heroku_requires_app_and_config_vars() {
     let (_secrets, yaml) = heroku("app: '{1}', config_vars: [A]");
     let config = load(&yaml);
     assert_eq!(config.upstreams[0].spec.kind().name(), "heroku");
-    let url = http(&config).urls[0].fill(b"", &[b"shop"]).unwrap();
+    let url = http(&config).endpoints[0]
+        .url
+        .fill(b"", &[b"shop"])
+        .unwrap();
     assert_eq!(url.as_str(), "https://api.heroku.com/apps/shop/config-vars");
     assert!(!format!("{config:?} {}", config.shown).contains("hunter2"));
 }

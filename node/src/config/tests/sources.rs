@@ -72,18 +72,10 @@ fn credentials_limits_and_names_keep_the_source() {
 }
 
 #[test]
-fn policy_hash_leaves_out_sources_and_unused_new_settings() {
+fn policy_hash_leaves_out_sources() {
     let policies = |host: &str| {
         load(&format!("upstreams: {{u: {{http: {{url: 'http://{host}/{{1}}'}}}}}}\npolicies: [{{match: 'k/*', upstream: u}}]\n")).policies
     };
     let hash = |host| Rules::new(policies(host), Upstreams::default()).hash();
     assert_eq!(hash("east"), hash("west"));
-    let text = format!("{:?}", policies("east"));
-    for newer in [
-        "in_all_databases",
-        "min_recheck_interval",
-        "evicts_all_keys",
-    ] {
-        assert!(!text.contains(newer), "{text}");
-    }
 }

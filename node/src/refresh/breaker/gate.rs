@@ -134,22 +134,20 @@ impl UpstreamGate {
         self.settings.load().as_deref().copied()
     }
 
-    /// Returns what the upstream's replicated `record` means for a request. Without its features, an open
-    /// breaker applies to it.
+    /// Returns what the upstream's replicated `record` means for a request.
     pub(crate) fn evidence(
         &self,
         record: Option<&UpstreamRecord>,
-        request: Option<impl FnOnce() -> RequestFeatures>,
+        request: impl FnOnce() -> RequestFeatures,
         now: Millis,
     ) -> Evidence {
         let failure = self.suspended(record, now);
         let is_suspended = state(record, false, now) != GateState::Closed;
         let window = self.breaker().unwrap_or(BreakerSettings::DEFAULT).window;
-        let is_outside = |request| !self.outages.hits(request, window, now);
         Evidence {
             suspension: failure.filter(|_| is_suspended),
             open_breaker: failure,
-            is_outside_outage: request.is_some_and(is_outside),
+            is_outside_outage: !self.outages.hits(request, window, now),
             ..Evidence::default()
         }
     }

@@ -10,7 +10,6 @@ use std::{
 };
 
 use holdfast_proto::{
-    Feature,
     peer::{HoldUpstream, command::Op, outcome},
     timeline::Millis,
     v1::FailureClass,
@@ -80,7 +79,7 @@ pub(crate) async fn hold_if_requested(
         ?delay,
         "holding back all calls: the upstream sent Retry-After"
     );
-    let commits_soon = can_commit(&first);
+    let commits_soon = first.leader().is_some();
     let (done, replicated) = oneshot::channel();
     let queue = queue.clone();
     node.spawn("hold upstream", async move {
@@ -113,13 +112,9 @@ async fn replicate(first: &Replica, queue: &FetchQueue) {
     }
 }
 
-fn can_commit(first: &Replica) -> bool {
-    first.supports(Feature::UpstreamHolds) && first.leader().is_some()
-}
-
 /// Writes a hold, and returns whether this node has applied it.
 async fn commit(first: &Replica, upstream: &str, until_ms: Millis) -> bool {
-    if !can_commit(first) {
+    if first.leader().is_none() {
         return false;
     }
     let upstream = upstream.to_owned();

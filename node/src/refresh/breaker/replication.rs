@@ -1,14 +1,13 @@
 //! Replicates circuit breaker verdicts, and reads them back.
 //!
-//! Shard 0 holds the breakers of all shards, so that any leader's verdict stops every leader. Below
-//! feature level 11, a leader writes its verdicts to the shards that it leads. A node that cannot
+//! Shard 0 holds the breakers of all shards, so that any leader's verdict stops every leader. A node that cannot
 //! replicate its verdicts keeps them in memory. A pause is written to every shard, so that all leaders
 //! have applied it by the time it is acknowledged.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Feature, Key,
+    Key,
     peer::{SetBreaker, UpstreamRecord, command::Op},
     timeline::Millis,
 };
@@ -22,7 +21,7 @@ use super::{
     outage::{Observation, RequestFeatures},
 };
 use crate::{
-    policy::{ConfigVersion, Policy, millis},
+    policy::{Policy, millis},
     refresh::{COMMIT_TIMEOUT, Failure, FetchQueue, FetchQueues, NodeContext},
     upstream::http::reverse::ProxyRequest,
 };
@@ -136,14 +135,11 @@ impl Breakers {
         } = *fetch;
         let (rules, queue) = (self.node.rules.load(), self.queues.get(&policy.upstream));
         let proxy = rules.policy_set().proxy_of(key);
-        // Under version 1, the breaker of any other upstream refuses all its keys.
-        let tells_apart = proxy.is_some() || rules.policy_set().node.version >= ConfigVersion::V2;
-        let features = tells_apart.then_some(|| self.features(key, request));
+        let features = || self.features(key, request);
         let record = self.key_record(replica, key, policy);
         let key_failure = queue.gate.failures.last(key, view);
         let now = replica.now();
-        let takes_writes =
-            proxy.is_some_and(|proxy| proxy.allows_writes && proxy.version >= ConfigVersion::V2);
+        let takes_writes = proxy.is_some_and(|proxy| proxy.allows_writes);
         let known = queue.gate.evidence(record.as_ref(), features, now);
         // A caller with credentials of its own has a quota of its own.
         let throttled = || {
@@ -221,10 +217,7 @@ impl Breakers {
         if self.node.replicas.shards() <= 1 {
             return None;
         }
-        self.node
-            .replicas
-            .first()
-            .filter(|first| first.supports(Feature::ClusterBreakers))
+        self.node.replicas.first()
     }
 
     /// Replicates a verdict of this node, for the other leaders, the followers and the next leader.
@@ -308,7 +301,6 @@ impl Breakers {
 
     fn write_verdict(&self, queue: &FetchQueue, replica: &Arc<Replica>, verdict: BreakerVerdict) {
         let open_ms = match (verdict, queue.gate.breaker()) {
-            _ if !replica.has_barriers() => return,
             (BreakerVerdict::Opens, None) => return,
             (BreakerVerdict::Opens, Some(settings)) => {
                 let record = replica.upstream(queue.upstream());

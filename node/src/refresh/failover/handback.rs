@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::{
-    Feature, Key, Revision, ShardId,
+    Key, Revision, ShardId,
     peer::{self, command::Op, commit_fetch, outcome},
     timeline::{FOREVER, Millis, Phase},
     v1::txn_compare::Condition,
@@ -307,12 +307,7 @@ impl Handback<'_> {
         if !is_outdated || stored.is_invalidated() {
             return Some(());
         }
-        let op = if replica.can_txn() {
-            invalidate_if(key, Condition::UnchangedSince(revision))
-        } else {
-            let key = key.as_bytes().clone();
-            Op::Invalidate(peer::Invalidate { key })
-        };
+        let op = invalidate_if(key, Condition::UnchangedSince(revision));
         let is_applied = match write(replica, op).await? {
             outcome::Result::Txn(txn) => txn.succeeded,
             other => matches!(other, outcome::Result::Done(_)),
@@ -358,8 +353,7 @@ fn result_of(
     transit: Duration,
 ) -> Option<commit_fetch::Result> {
     let Some(value) = own.value() else {
-        let deletes = stored.is_some_and(|stored| !stored.is_negative())
-            && replica.supports(Feature::Directives);
+        let deletes = stored.is_some_and(|stored| !stored.is_negative());
         return deletes.then(|| commit_fetch::Result::Withdrawn(peer::Withdrawn::default()));
     };
     let now = replica.now() + millis(transit);
@@ -400,18 +394,16 @@ fn result_of(
     let (validators, directives) = (own.validators(), own.directives().map(Box::new));
     match stored.filter(|stored| has_same_content(stored, own)) {
         Some(stored) if stored.phase(now) == Phase::Fresh => None,
-        Some(_) if replica.can_revalidate() => {
-            Some(commit_fetch::Result::Revalidated(peer::Revalidated {
-                lifetime,
-                took_ms,
-                content_hash: own.content_hash(),
-                validators,
-                directives,
-                source: own.source(),
-                ..peer::Revalidated::default()
-            }))
-        }
-        _ => Some(commit_fetch::Result::Fetched(peer::Fetched {
+        Some(_) => Some(commit_fetch::Result::Revalidated(peer::Revalidated {
+            lifetime,
+            took_ms,
+            content_hash: own.content_hash(),
+            validators,
+            directives,
+            source: own.source(),
+            ..peer::Revalidated::default()
+        })),
+        None => Some(commit_fetch::Result::Fetched(peer::Fetched {
             value,
             content_type: own.content_type().to_owned(),
             tags: own.tags().to_vec(),

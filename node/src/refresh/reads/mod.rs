@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, mpsc};
 use super::{AccessTimes, Flights, NodeContext, ROUNDING_MS, Scheduler, fetch::queue::FetchCause};
 use crate::{
     access_times::{KeyHash, ReadScale, own_key},
-    policy::{ConfigVersion, millis, refresh_point::RATED_LIFETIME_MIN, rules::Rules},
+    policy::{millis, refresh_point::RATED_LIFETIME_MIN, rules::Rules},
 };
 
 /// Capacity of the channel of keys that local readers found due. Excess keys are dropped, and the
@@ -182,8 +182,7 @@ impl ReadTracker {
 
     fn queue_report(&self, hashed: KeyHash, key: &[u8], due: bool, at: Millis, scale: ReadScale) {
         let is_urgent = !due
-            && matches!(scale, ReadScale::Lifetime(lifetime) if lifetime <= millis(RATED_LIFETIME_MIN))
-            && self.node.rules.load().policy_set().node.version >= ConfigVersion::V2;
+            && matches!(scale, ReadScale::Lifetime(lifetime) if lifetime <= millis(RATED_LIFETIME_MIN));
         if is_urgent {
             self.access_times.try_report_soon(hashed, key, at, scale);
         } else {

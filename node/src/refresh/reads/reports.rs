@@ -119,8 +119,6 @@ impl ReadTracker {
         read_at: &[Millis],
         rates: &[u32],
     ) {
-        // Earlier releases send no rates.
-        let rates = rates.iter().chain(std::iter::repeat(&0));
         for ((&hash, &at), &rate) in hashes.iter().zip(read_at).zip(rates).take(TIMES_MAX) {
             let access = Access::from_peer(at, rate);
             self.access_times.merge(KeyHash(hash), access);

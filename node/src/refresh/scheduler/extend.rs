@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Key,
+    Key,
     peer::{ExtendStaleIfError, StaleExtension, command::Op},
     timeline::{Millis, after},
     v1::Origin,
@@ -58,7 +58,7 @@ pub(crate) async fn extend_stale_windows(node: &NodeContext, queues: &FetchQueue
             let _ = reconfigured.changed().await;
         }
         for replica in pending {
-            if !can_extend(&replica) {
+            if replica.leads().is_none() {
                 continue;
             }
             let shard = replica.shard();
@@ -82,7 +82,7 @@ pub(crate) async fn extend_if_reloaded(
     key: &Key,
     used: &Rules,
 ) {
-    if node.rules.load().sources_hash() == used.sources_hash() || !can_extend(replica) {
+    if node.rules.load().sources_hash() == used.sources_hash() || replica.leads().is_none() {
         return;
     }
     let history = PolicyHistory::new(&node.rules.load());
@@ -108,7 +108,7 @@ async fn extend_shard(
     for prefix in history.prefixes() {
         let mut next = Some(Bytes::new());
         while let Some(from) = next.take() {
-            if !can_extend(replica) || node.rules.load().hash() != history.hash {
+            if replica.leads().is_none() || node.rules.load().hash() != history.hash {
                 return Ok(false);
             }
             for _ in 0..PAGE_ATTEMPTS {
@@ -170,10 +170,6 @@ async fn extend(
         }
     }
     Ok(longer.len())
-}
-
-fn can_extend(replica: &Replica) -> bool {
-    replica.leads().is_some() && replica.supports(Feature::ExtendStaleIfError)
 }
 
 impl PolicyHistory {

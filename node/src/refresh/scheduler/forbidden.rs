@@ -73,9 +73,7 @@ async fn is_forbidden(
     {
         return Ok(true);
     }
-    let is_in_doubt = (is_copy && proxy.fallback == Fallback::Public)
-        || (proxy.may_hold_credentials(http) && (is_copy || view.content_type() == RESPONSE_TYPE));
-    if !is_in_doubt {
+    if !is_copy && view.content_type() != RESPONSE_TYPE {
         return Ok(false);
     }
     // Unlike a read, a scan displaces nothing from memory.

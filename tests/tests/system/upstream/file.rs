@@ -11,12 +11,9 @@ use std::{
 use anyhow::{Context, ensure};
 use futures::StreamExt as _;
 use holdfast_client::State;
-use holdfast_node::{
-    template::PathTemplate,
-    upstream::{
-        Bounds, Content, FetchFailed, FetchParams, Fetched, Kind as _, Limits, Parts, Shared,
-        Source, file::FileSpec,
-    },
+use holdfast_node::upstream::{
+    Bounds, Content, FetchFailed, FetchParams, Fetched, Kind as _, Limits, Parts, Shared, Source,
+    UpstreamEvent, file::FileSpec, template::PathTemplate,
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::Clock;
@@ -35,6 +32,7 @@ fn files(directory: &Path, below: &str) -> Arc<dyn Source> {
     let spec = FileSpec {
         path: PathTemplate::parse(&format!("{}/{below}", directory.display())).unwrap(),
         content_type: None,
+        close_timeout: FileSpec::CLOSE_TIMEOUT,
         bounds: Bounds {
             max_body_bytes: 100,
             ..Bounds::default()
@@ -203,7 +201,12 @@ async fn file_changes_notify_the_requesting_keys() -> anyhow::Result<()> {
         fs::write(path(name), "old")?;
     }
     let files = files(directory.path(), "{1:path}");
-    let mut changes = files.changes().context("changes")?;
+    let mut changes = files.events().context("changes")?.filter_map(|event| {
+        std::future::ready(match event {
+            UpstreamEvent::Changed(key) => Some(key),
+            _ => None,
+        })
+    });
     let mut next = async || {
         let next = tokio::time::timeout(PATIENCE, changes.next()).await;
         anyhow::Ok(

@@ -1,12 +1,10 @@
 //! `http` upstream requests beyond a plain GET: other methods, request bodies, nested value
 //! extraction and Unix sockets.
 
-use holdfast_node::{
+use holdfast_node::upstream::{
+    FetchParams, Source as _,
+    http::{HttpSpec, Verb},
     template::{BodyTemplate, UrlTemplate},
-    upstream::{
-        FetchParams, Source as _,
-        http::{HttpSpec, Verb},
-    },
 };
 use holdfast_proto::{Key, v1::FailureClass};
 use holdfast_tests::origin::{Answer, Behaviour, Origin};
@@ -208,7 +206,11 @@ async fn unix_socket_serves_every_host() {
     }
     assert_eq!(origin.connections(), 1, "it is used again");
     let redirected = HttpSpec {
-        urls: vec![UrlTemplate::parse("http://app.invalid/start").unwrap()],
+        endpoints: vec![
+            UrlTemplate::parse("http://app.invalid/start")
+                .unwrap()
+                .into(),
+        ],
         ..through
     };
     assert_eq!(fetch(redirected).await.unwrap().body, "by socket");

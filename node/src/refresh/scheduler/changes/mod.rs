@@ -167,7 +167,7 @@ impl ChangeListener {
 
     /// Returns false if this node does not lead the shard or cannot commit.
     async fn invalidate_tag(&self, upstream: &str, replica: &Replica, tag: String) -> bool {
-        if replica.leads().is_none() || !replica.has_barriers() {
+        if replica.leads().is_none() {
             return false;
         }
         let op = Op::AddBarrier(AddBarrier {
@@ -256,15 +256,17 @@ mod tests {
                     body: call.to_string().into(),
                     content_type: String::new(),
                 }),
+                http_directives: None,
                 said: CacheDirectives::default(),
                 validators: None,
             };
             Box::pin(std::future::ready(Ok(fetched)))
         }
 
-        fn changes(&self) -> Option<BoxStream<'static, Key>> {
+        fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
             let changed = WatchStream::from_changes(self.changed.subscribe());
-            Some(changed.filter_map(std::future::ready).boxed())
+            let changed = changed.filter_map(std::future::ready);
+            Some(changed.map(UpstreamEvent::Changed).boxed())
         }
     }
 

@@ -104,7 +104,7 @@ secrets: {{ops: {{file: {at}/ops}}}}
 
 /// As `sha256sum` prints it.
 pub(crate) fn hash(token: &str) -> String {
-    let hash = holdfast_node::access::hash_token(token.as_bytes());
+    let hash = holdfast_node::request::auth::hash_token(token.as_bytes());
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

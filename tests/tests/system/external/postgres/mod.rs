@@ -17,7 +17,7 @@ use anyhow::{Context, ensure};
 use futures::{StreamExt, future::join_all};
 use holdfast_node::{
     config::Config,
-    upstream::{Content, FetchFailed, FetchParams, Fetched, Parts, Shared, Source},
+    upstream::{Content, FetchFailed, FetchParams, Fetched, Parts, Shared, Source, UpstreamEvent},
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::Clock;
@@ -405,7 +405,15 @@ async fn unchanged_version_skips_the_query() -> anyhow::Result<()> {
 async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
     let mut database = Database::with("").await?;
     let source = database.source("query: \"SELECT 1\", listen: \"Users changed\"", "")?;
-    let mut changes = source.changes().context("it tells of changes")?;
+    let mut changes = source
+        .events()
+        .context("it tells of changes")?
+        .filter_map(|event| {
+            std::future::ready(match event {
+                UpstreamEvent::Changed(key) => Some(key),
+                _ => None,
+            })
+        });
     for round in ["user/7", "user/8"] {
         // Told again and again, for nobody hears of what was told before.
         let notify_sql =
@@ -427,7 +435,7 @@ async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
     ensure!(
         database
             .source("query: \"SELECT 1\"", "")?
-            .changes()
+            .events()
             .is_none()
     );
     Ok(())

@@ -41,6 +41,8 @@ fn with_tokens(origin: &Origin, issuer: &Origin) -> (OAuth2, HttpSpec) {
         secret_in: SecretIn::Header,
         scope: Some("read:users read:plans".to_owned()),
         audience: None,
+        resources: Vec::new(),
+        is_shared: true,
     };
     let spec = HttpSpec {
         auth: Some(AuthSpec::OAuth2(auth.clone())),

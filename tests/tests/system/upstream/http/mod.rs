@@ -18,12 +18,12 @@ use std::{
 use bytes::Bytes;
 use holdfast_node::{
     config::{Config, Overrides},
-    secret::{Secret, Secrets},
-    template::{TextTemplate, UrlTemplate},
     upstream::{
         Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Limits, Parts, Shared,
         Source as _, Spec, Value,
         http::{Http, HttpSpec, Unframed},
+        secret::{Secret, Secrets},
+        template::{TextTemplate, UrlTemplate},
     },
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
@@ -875,7 +875,7 @@ async fn revalidation_sends_conditional_headers() {
     let unasked = ask(&spec, None).await.unwrap_err();
     assert_eq!((unasked.class, unasked.status), (FailureClass::Status, 304));
     let mut others = [(); 3].map(|()| spec.clone());
-    others[0].urls = vec![UrlTemplate::parse(&origin.url("/people/{1}")).unwrap()];
+    others[0].endpoints[0].url = UrlTemplate::parse(&origin.url("/people/{1}")).unwrap();
     others[1].headers = headers(&[("accept", "text/html")]);
     others[2].select = vec!["a".into()];
     for other in others {
@@ -915,7 +915,7 @@ async fn fetch_fails_over_to_the_next_url() {
     let url = |origin: &Origin| UrlTemplate::parse(&origin.url("/{1}")).unwrap();
     let clock = Clock::system();
     let spec = HttpSpec {
-        urls: vec![url(&near), url(&far)],
+        endpoints: vec![url(&near).into(), url(&far).into()],
         bounds: Bounds {
             fetch_timeout: Duration::from_secs(2),
             ..Bounds::default()
