@@ -7,13 +7,12 @@
 ## ...__HEADERS__X_API_KEY. Unknown keys are errors, except top-level `x-...` keys, which can hold YAML anchors.
 ## Durations and sizes need units: 100ms 4s 10min 1h 30d, 512MiB 1Gi 500MB. Quote IPv6 addresses: "[::1]:7400".
 ## `holdfastd check-config FILE` reports every mistake.
-## `version`, policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `failover`, `logging`, `drain`, `storage.max_bytes`,
+## Policies, upstreams, secrets, `tls`, `auth`, `limits`, `doors`, `failover`, `logging`, `drain`, `storage.max_bytes`,
 ## `proxies` except their names and `listen`, and `expect`, `discover`, `move_rate` and `max_feature_level` of `cluster` are
 ## reloaded on SIGHUP and when their files change. Other changes need a restart. A reload is all or nothing, and a rejected
 ## one is logged.
 
-## Selects the defaults that this file shows. A file without it keeps those of version 1, and `check-config` says what
-## adding it would change. Releases before 0.1.3 reject the key.
+## Has no effect. It keeps this file safe for 0.1.4, which has other defaults without it.
 version: 2
 
 node:
@@ -70,7 +69,7 @@ cluster:
   region_copies: 1
   ## The bytes per second at which this node receives shards that move to it: at least 64KiB. Can be reloaded.
   move_rate: 64MiB
-  ## Keeps the cluster's feature level from rising above this, so that an upgrade can be rolled back: 18 for 0.1.2.
+  ## Keeps the cluster's feature level from rising above this, so that an upgrade can be rolled back: at least 20.
   ## `{file: path}` reads the value from a file, and keeps the present level while that is missing or empty. Can be reloaded.
   # max_feature_level: none
   ## Preferred regions for leaders, best first. Leadership returns there once a voter has caught up. Empty: any region.
@@ -324,9 +323,9 @@ cluster:
 ##       ## An `http` upstream whose `url` is the API's base URL, without placeholders.
 ##       upstream: api
 ##       ## The lifetime of a response that states none, with no stale window. 0s asks the origin every time, and serves the
-##       ## last response only in an outage. A policy's own `ttl` wins. Default: `policy_defaults` applies, which reuses the
-##       ## response for a minute and serves it stale for ten more.
-##       default_ttl: 0s
+##       ## last response only in an outage. A policy's own `ttl` wins. Default: the `ttl` of `policy_defaults` if
+##       ## that is set, and otherwise 0s.
+##       # default_ttl: 0s
 ##       ## Whether methods other than GET and HEAD pass through. They need a write grant. An unsafe one invalidates its URL.
 ##       allow_writes: false
 ##       ## Request headers that hold a caller's own credential, besides Authorization, Cookie and names such as X-Api-Key.
@@ -357,9 +356,9 @@ cluster:
 ##       ## Query parameters that are left out of the key and of the fetch, such as utm_*.
 ##       ignore_parameters: []
 ##       ## Paths that are never cached, such as /live/*. Other notations, such as {id}, :id or a regular expression, are
-##       ## refused in any list of paths. Without `version: 2`, they cause a warning.
+##       ## refused in any list of paths.
 ##       bypass: []
-##       ## Statuses that remove the stored response instead of counting as an outage, such as 403 and 451.
+##       ## Statuses that remove the stored response at once. Without them, 403 and 451 remove it once they are confirmed.
 ##       withdraw_on: []
 ##       ## How long the origin may take to begin a response, unless the upstream sets fetch_timeout.
 ##       response_timeout: 60s
@@ -417,9 +416,9 @@ cluster:
 #     fetch_on_miss: sync
 #     # placeholder: ""
 #     ## How long a stale value is served without waiting while it is refreshed, or `forever`. Unless set here or in
-#     ## policy_defaults, it ends no later than the origin's stale-if-error, and a proxied response that states a
-#     ## lifetime gets only its own.
-#     # stale_while_revalidate: 10min
+#     ## policy_defaults, it ends at an invalidation and no later than the origin's stale-if-error, and a proxied response
+#     ## gets only the window that it states.
+#     # stale_while_revalidate: 10s
 #     ## How long a stale value is served while the upstream fails, or `forever`. If set here or in policy_defaults, it
 #     ## overrides no-cache, must-revalidate and s-maxage, but not no-store or the origin's own stale-if-error. Raising
 #     ## it extends stored values, including those within `keep`. Lowering it takes effect at each value's next fetch.
@@ -430,12 +429,14 @@ cluster:
 #     ## How long a reader waits for a fetch before it gets a value past stale_while_revalidate. 0s never waits.
 #     ## Unless this is set, it waits until hard_timeout.
 #     # soft_timeout: 100ms
-#     ## How long a reader waits when there is no value at all.
+#     ## How long a reader waits when there is no value at all. With leases, it also limits the wait for another
+#     ## caller's load of a value that is invalidated or past stale_while_revalidate.
 #     hard_timeout: 4s
 #     ## How long "not found" (404, 410) is cached. It is then served for as long again while it is refetched. With 0s,
-#     ## "not found" is a failed fetch. If the key has a value, on_not_found decides: keep_old counts a failed fetch,
-#     ## and negative removes the value. If on_not_found is not set, the value is also removed when "not found" follows
-#     ## a change notification (PostgreSQL `listen`, files), or comes from a PostgreSQL primary.
+#     ## "not found" is a failed fetch. If the key has a value, readers get "not found", 403 or 451 at once, and the
+#     ## value is removed within 10s, unless the origin denies every key and then fails or recovers. on_not_found changes
+#     ## that: negative removes the value at the first "not found", and keep_old counts each denial as a failed fetch.
+#     ## cachish items, and values that a PostgreSQL standby does not find, are kept unless a notification came first.
 #     negative_ttl: 5s
 #     # on_not_found: keep_old
 #     ## How long a failed fetch is cached for a key without a value.

@@ -4,6 +4,7 @@
 //! - `scheduler` decides which keys the leader refreshes, and when.
 //! - `fetch` queues and runs *flights*, one shared fetch per key, and commits their results.
 //! - `breaker` decides whether an origin is failing, and holds back the calls that an outage hits.
+//! - `denials` decides whether a value that the origin denies is removed.
 //! - `reads` records reads, and reports a follower's to the leader. `demand` draws conclusions from them.
 //! - `remote` carries followers' fetch requests to the leader.
 //! - `proxy` makes the calls of HTTP proxies, whose responses can stream and are stored as a side effect.
@@ -20,6 +21,7 @@
 mod breaker;
 mod context;
 pub(crate) mod demand;
+mod denials;
 mod failover;
 mod fetch;
 mod proxy;
@@ -72,12 +74,11 @@ pub(crate) use self::{
     failover::PendingFill,
     fetch::{
         leader_check::fetch_with_leader_check,
-        outcome::{FetchConsistency, FetchReport, FetchTimes, NOT_FOUND_TYPE},
+        outcome::{FetchConsistency, FetchReport, FetchTerms, FetchTimes, NOT_FOUND_TYPE},
     },
     proxy::{
         Disposition, EntryRef, Fault, OriginCalls, PassedCall, ProxyRead, Relayed, Reply,
-        StoredState, StoredUse,
-        peer::{CallOriginStream, older::OlderReply},
+        StoredUse, peer::CallOriginStream,
     },
     remote::server::FetchResponseStream,
 };

@@ -6,7 +6,7 @@
 //! | absent or expired | MISS without an upstream; otherwise a wait of up to `hard_timeout`, or PLACEHOLDER |
 //! | fresh or stale | the entry; past its refresh point, the refresher is told |
 //! | stale, and it must be revalidated | a wait; the entry only if the upstream fails |
-//! | past `stale_while_revalidate` | a wait for its refresh, then the entry |
+//! | past `stale_while_revalidate`, or invalidated under a policy that sets none | a wait for its refresh, then the entry |
 //!
 //! A read with an entry does not wait while the origin is failing for it.
 //! In failover mode, the overlay's entry takes the place of the stored one if the read allows that.
@@ -145,9 +145,10 @@ impl Evaluator {
                 Wait::Revalidation(live)
             }
             (Some(live), Some(policy))
-                if phase == Some(Phase::StaleOnError)
+                if (phase == Some(Phase::StaleOnError)
+                    || rules.ends_at_invalidation(key, &live, now))
                     && may_fetch
-                    && let limit = refresh_wait(rules, fetch, key, policy)
+                    && let limit = refresh_wait(fetch, policy)
                     && self.may_wait(key, &live, policy, limit) =>
             {
                 Wait::Refresh(live, limit)
@@ -304,12 +305,12 @@ impl Evaluator {
     }
 }
 
-/// Returns how long a read waits for the refresh of a value past `stale_while_revalidate`.
-fn refresh_wait(rules: &Rules, fetch: &FetchOptions, key: &Key, policy: &Policy) -> Duration {
+/// Returns how long a read waits for the refresh of a value that is no longer served at once.
+fn refresh_wait(fetch: &FetchOptions, policy: &Policy) -> Duration {
     // Such a read would not even wait without a value.
     if fetch.is_async(policy) {
         policy.soft_timeout
     } else {
-        rules.policy_set().refresh_wait(key, policy)
+        policy.refresh_wait()
     }
 }

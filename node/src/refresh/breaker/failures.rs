@@ -26,7 +26,10 @@ use super::health::is_outage_status;
 use crate::{
     access_times::own_key,
     policy::{Policy, millis},
-    refresh::status_map::{StatusGuard, StatusMap},
+    refresh::{
+        denials::is_denial_status,
+        status_map::{StatusGuard, StatusMap},
+    },
     upstream::FetchFailed,
 };
 
@@ -306,6 +309,19 @@ impl Failure {
     /// Returns whether the upstream has responded, and the cluster could not store the result.
     pub(crate) fn is_of_commit(&self) -> bool {
         self.class == FailureClass::Unspecified
+    }
+
+    /// Describes a 403 or 451 that readers get instead of the stored value. It is an answer, so it counts as no
+    /// failed fetch and causes no backoff.
+    pub(crate) fn denial(status: u32, now: Millis) -> Self {
+        Self {
+            status,
+            ..Self::unstored(FailureClass::Status, 0, now)
+        }
+    }
+
+    pub(crate) fn is_denial(&self) -> bool {
+        self.class == FailureClass::Status && self.count == 0 && is_denial_status(self.status)
     }
 
     /// Describes a value that was fetched but not stored. It causes no backoff.

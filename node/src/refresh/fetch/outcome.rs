@@ -52,7 +52,7 @@ pub enum FetchOutcome {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FetchReport {
     pub(crate) outcome: FetchOutcome,
-    /// `None` if no response produced the outcome, or if the leader runs an older release.
+    /// `None` if no response produced the outcome.
     pub(crate) times: Option<FetchTimes>,
     /// For a timeout, when this node learned of the call, on the monotonic clock.
     pub(crate) unanswered_since: Option<Duration>,
@@ -125,6 +125,25 @@ pub(crate) enum FetchConsistency {
     Linearizable,
 }
 
+/// What a reader accepts from the fetch that it requests.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FetchTerms {
+    pub(crate) need: Need,
+    pub(crate) consistency: FetchConsistency,
+    /// The reader takes the stored value rather than wait in a congested queue.
+    pub(crate) has_fallback: bool,
+}
+
+impl FetchTerms {
+    pub(crate) fn new(need: Need, consistency: FetchConsistency) -> Self {
+        Self {
+            need,
+            consistency,
+            has_fallback: false,
+        }
+    }
+}
+
 /// The outcome of committing a fetched value.
 pub(crate) enum CommitOutcome {
     Stored(Revision),
@@ -187,7 +206,7 @@ impl From<fetch_response::Result> for FetchOutcome {
                 value: unstored.value,
                 content_type: unstored.content_type,
                 tags: unstored.tags,
-                started: unstored.current_revision.unwrap_or(Revision::MAX),
+                started: unstored.current_revision.unwrap_or_default(),
             },
             fetch_response::Result::Refused(refused) => Self::refused(&refused),
         }

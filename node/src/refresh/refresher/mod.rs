@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::{
     AccessTimes, Breakers, Failover, FetchConsistency, FetchOutcome, FetchQueues, FetchReport,
-    Flights, Need, NodeContext, OriginCalls, ProxyState, ReadTracker, Scheduler,
+    FetchTerms, Flights, Need, NodeContext, OriginCalls, ProxyState, ReadTracker, Scheduler,
     breaker::{health::OriginHealth, outage::Observation, replication::KeyFetch},
     failover::{NO_TERM, handback::Handback},
     fetch::{queue::FlightRequest, waiter::FetchSignals},
@@ -108,6 +108,9 @@ impl Refresher {
         self.duty("refresh.hints", async |it| it.reads.follow_hints().await);
         self.duty("refresh.report", async |it| it.reads.report_reads().await);
         self.duty("refresh.pace", async |it| it.flights.pace().await);
+        self.duty("refresh.denials", async |it| {
+            it.flights.settle_denials().await
+        });
         self.duty("refresh.limits", async |it| {
             it.flights.follow_limits().await
         });
@@ -159,8 +162,10 @@ impl Refresher {
         timeout: Duration,
         need: Need,
     ) -> FetchOutcome {
-        let report = self.fetch_for_read(key, policy, timeout, need, FetchConsistency::Leader);
-        report.await.outcome
+        let terms = FetchTerms::new(need, FetchConsistency::Leader);
+        self.fetch_for_read(key, policy, timeout, terms)
+            .await
+            .outcome
     }
 
     /// Like [`fetch`](Self::fetch), for a read at any consistency level.
@@ -169,8 +174,7 @@ impl Refresher {
         key: &Key,
         policy: &Policy,
         timeout: Duration,
-        need: Need,
-        consistency: FetchConsistency,
+        terms: FetchTerms,
     ) -> FetchReport {
         let queue = self.queues.get(&policy.upstream);
         let Some(_permit) = queue.reader_permit() else {
@@ -178,7 +182,7 @@ impl Refresher {
             return FetchOutcome::Overloaded.into();
         };
         let deadline = self.node.clock.deadline(timeout);
-        let fetch = Box::pin(self.route_fetch(key, policy, &deadline, need, consistency));
+        let fetch = Box::pin(self.route_fetch(key, policy, &deadline, terms));
         tokio::select! {
             report = fetch => report,
             () = self.node.tasks.stopping().cancelled() => FetchOutcome::NotLeading.into(),
@@ -233,8 +237,7 @@ impl Refresher {
         self.reads.note_read(key, due, ReadScale::UNKNOWN);
     }
 
-    /// Refreshes an invalidated key even if it has no readers, or its next reader would get the old
-    /// value.
+    /// Refreshes an invalidated key even if it has no readers, so that its next reader need not wait.
     pub fn refresh_invalidated(self: &Arc<Self>, key: &Key) {
         self.reads.refresh_on_leader(key);
     }
@@ -303,14 +306,9 @@ impl Refresher {
         let key = own_key(key).unwrap_or_else(|| key.clone());
         let (this, policy) = (self.clone(), policy.clone());
         let fetch = async move {
-            this.fetch_for_read(
-                &key,
-                &policy,
-                policy.hard_timeout,
-                Need::IfDue,
-                FetchConsistency::Local,
-            )
-            .await;
+            let terms = FetchTerms::new(Need::IfDue, FetchConsistency::Local);
+            this.fetch_for_read(&key, &policy, policy.hard_timeout, terms)
+                .await;
         };
         let fetch = Trace::here().within(fetch);
         self.node.tasks.spawn_apart("fetch behind", fetch);
@@ -405,13 +403,17 @@ impl Refresher {
         key: &Key,
         policy: &Policy,
         deadline: &Deadline,
-        need: Need,
-        consistency: FetchConsistency,
+        terms: FetchTerms,
     ) -> FetchReport {
+        let FetchTerms {
+            need,
+            consistency,
+            has_fallback,
+        } = terms;
         let allows_overlay = consistency == FetchConsistency::Local;
         let Some(replica) = &self.node.replica_of(key) else {
             if allows_overlay {
-                return Box::pin(self.fetch_unheld(key, policy, deadline, need)).await;
+                return Box::pin(self.fetch_unheld(key, policy, deadline, terms)).await;
             }
             return FetchOutcome::NotLeading.into();
         };
@@ -432,6 +434,7 @@ impl Refresher {
         let request = |term: u64| {
             FlightRequest::new(key, replica, term, need)
                 .linearizable(consistency == FetchConsistency::Linearizable)
+                .with_fallback(has_fallback)
         };
         let join = |term| self.flights.join(request(term), policy, deadline, &signals);
         loop {
@@ -480,11 +483,12 @@ impl Refresher {
         key: &Key,
         policy: &Policy,
         deadline: &Deadline,
-        need: Need,
+        terms: FetchTerms,
     ) -> FetchReport {
         let signals = FetchSignals::default();
         while let Some(first) = self.node.stand_in(key) {
-            let request = FlightRequest::new(key, first, NO_TERM, need);
+            let request = FlightRequest::new(key, first, NO_TERM, terms.need)
+                .with_fallback(terms.has_fallback);
             let report = self.flights.join(request, policy, deadline, &signals);
             let report = report.await;
             // A new leader of shard 0 ends the flights on its replica.

@@ -25,7 +25,7 @@ use std::{
 
 use futures::{StreamExt as _, TryFutureExt as _, stream};
 use holdfast_proto::{
-    Key, Revision, ShardId,
+    Key, ShardId,
     peer::{FetchQuestion, FetchRequest, FetchResponse},
 };
 use holdfast_raft::{
@@ -84,6 +84,7 @@ struct RequestKey {
     key: Key,
     need: Need,
     is_linearizable: bool,
+    has_fallback: bool,
     /// The monotonic millisecond of a request that later callers must not share.
     millisecond: Option<u128>,
 }
@@ -95,6 +96,7 @@ impl RequestKey {
             key: own_key(key).unwrap_or_else(|| key.clone()),
             need,
             is_linearizable,
+            has_fallback: false,
             millisecond: (is_linearizable || need != Need::IfDue).then_some(now.as_millis()),
         }
     }
@@ -104,8 +106,6 @@ struct PendingRequest {
     id: u64,
     /// On the monotonic clock.
     since: Duration,
-    /// The applied revision at the time of the request. The response may predate later changes.
-    requested_at: Revision,
     /// The request is withdrawn when all waiters have left, because a reader has no value or an
     /// earlier request already refreshes the key.
     needs_waiters: AtomicBool,
@@ -178,11 +178,12 @@ impl LeaderLinks {
         is_missed: bool,
         deadline: &Deadline,
     ) -> Result<FetchReport, FetchOutcome> {
-        let applied = request.replica.applied().revision;
         let now = self.node.clock.monotonic();
-        let want = RequestKey::new(request.key, request.need, request.is_linearizable, now);
-        let (mut waiter, requested_at) =
-            link.request(want, is_missed, applied, now, deadline.left())?;
+        let want = RequestKey {
+            has_fallback: request.has_fallback,
+            ..RequestKey::new(request.key, request.need, request.is_linearizable, now)
+        };
+        let mut waiter = link.request(want, is_missed, now, deadline.left())?;
         let reported = async {
             loop {
                 if let Some(report) = waiter.report().filter(|report| !report.is_committing) {
@@ -193,7 +194,7 @@ impl LeaderLinks {
                 }
             }
         };
-        let mut report = match deadline.limit(reported).await {
+        let report = match deadline.limit(reported).await {
             Ok(report) => report,
             Err(_) if waiter.is_committing() => FetchOutcome::CommitPending.into(),
             Err(_) => match waiter.timeout() {
@@ -203,12 +204,6 @@ impl LeaderLinks {
                 None => FetchOutcome::NotLeading.into(),
             },
         };
-        // An older leader names no revision, but has checked the value against the request.
-        if let FetchOutcome::Unstored { started, .. } = &mut report.outcome
-            && *started == Revision::MAX
-        {
-            *started = requested_at;
-        }
         Ok(report)
     }
 
@@ -305,15 +300,14 @@ impl LeaderLinks {
 }
 
 impl LeaderLink {
-    /// Joins or creates the key's request. Also returns the applied revision at its creation.
+    /// Joins or creates the key's request.
     fn request(
         self: &Arc<Self>,
         want: RequestKey,
         is_missed: bool,
-        requested_at: Revision,
         now: Duration,
         patience: Duration,
-    ) -> Result<(FetchWaiter, Revision), FetchOutcome> {
+    ) -> Result<FetchWaiter, FetchOutcome> {
         let mut pending = self.pending.lock();
         if self.stream.is_closed() {
             return Err(FetchOutcome::NotLeading);
@@ -333,7 +327,6 @@ impl LeaderLink {
                 let question = Arc::new(PendingRequest {
                     id: self.send(want.clone(), now, patience)?,
                     since: now,
-                    requested_at,
                     needs_waiters: AtomicBool::new(is_extra),
                     reporter: ProgressReporter::default(),
                 });
@@ -345,8 +338,7 @@ impl LeaderLink {
             question.needs_waiters.store(true, Ordering::Relaxed);
         }
         let (link, left) = (self.clone(), question.clone());
-        let waiter = question.reporter.waiter(move || link.left(&left));
-        Ok((waiter, question.requested_at))
+        Ok(question.reporter.waiter(move || link.left(&left)))
     }
 
     /// Queues a request in the caller's trace, and returns its ID.
@@ -363,6 +355,7 @@ impl LeaderLink {
             anew: want.need != Need::IfDue,
             newest: want.need == Need::Newest,
             linearizable: want.is_linearizable,
+            has_fallback: want.has_fallback,
             proxy_request: Default::default(),
             wait_ms: millis(patience),
         };
@@ -457,7 +450,7 @@ mod tests {
         let key = Key::new("key").unwrap();
         let now = Duration::from_millis(at_ms);
         let want = RequestKey::new(&key, need, false, now);
-        link.request(want, false, 0, now, Duration::ZERO).unwrap().0
+        link.request(want, false, now, Duration::ZERO).unwrap()
     }
 
     #[test]
@@ -468,7 +461,7 @@ mod tests {
             [(false, 0), (true, 0), (true, 0), (true, 1)].map(|(is_linearizable, at_ms)| {
                 let now = Duration::from_millis(at_ms);
                 let want = RequestKey::new(&key, Need::IfDue, is_linearizable, now);
-                link.request(want, true, 0, now, Duration::ZERO).unwrap()
+                link.request(want, true, now, Duration::ZERO).unwrap()
             });
         assert_eq!(link.pending.lock().len(), 3);
     }

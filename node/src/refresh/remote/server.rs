@@ -27,7 +27,6 @@ use crate::{
         fetch::{queue::FlightRequest, waiter::FetchSignals},
     },
     telemetry::trace,
-    upstream::http::reverse::ProxyRequest,
 };
 
 /// Buffered responses per stream. Each may carry a value.
@@ -88,9 +87,7 @@ impl FetchServer {
     async fn serve_request(
         &self,
         key: &Key,
-        need: Need,
-        is_linearizable: bool,
-        patience: Option<Duration>,
+        question: &FetchQuestion,
         replica: &Arc<Replica>,
         signals: &FetchSignals,
     ) -> FetchReport {
@@ -103,9 +100,17 @@ impl FetchServer {
         };
         // The follower withdraws the request when its readers stop waiting.
         let deadline = self.node.clock.deadline(FETCH_TIMEOUT_MAX);
-        let patience = patience.unwrap_or(policy.hard_timeout);
+        let patience = Duration::from_millis(question.wait_ms);
+        let need = if !question.anew {
+            Need::IfDue
+        } else if question.newest {
+            Need::Newest
+        } else {
+            Need::Anew
+        };
         let request = FlightRequest::new(key, replica, term, need)
-            .linearizable(is_linearizable)
+            .linearizable(question.linearizable)
+            .with_fallback(question.has_fallback)
             .waiting(patience);
         // A request that outlasts its first reader has others, which the follower does not announce.
         let renew = async {
@@ -145,7 +150,9 @@ impl FollowerStream {
     fn accept(&mut self, message: FetchRequest) {
         for question in message.questions {
             let id = question.id;
-            let is_refused = self.by_id.len() >= PENDING_REQUESTS_MAX;
+            // Only 0.1.3 sends a proxied request here. Without it, the fetch would answer another request.
+            let is_refused =
+                self.by_id.len() >= PENDING_REQUESTS_MAX || !question.proxy_request.is_empty();
             let trace = trace::of_question(&question.traceparent);
             let answered = self.respond(question, is_refused);
             let handle = self.running.spawn(trace.within(answered));
@@ -167,18 +174,8 @@ impl FollowerStream {
         let (answers, id) = (self.answers.clone(), question.id);
         let owner = server.node.replicas.route(&question.key);
         let is_ours = owner.is_some_and(|owner| owner.shard() == replica.shard());
-        let key = Key::new(question.key).ok().filter(|_| is_ours);
-        let need = if !question.anew {
-            Need::IfDue
-        } else if question.newest {
-            Need::Newest
-        } else {
-            Need::Anew
-        };
-        let is_linearizable = question.linearizable;
-        let patience = (question.wait_ms > 0).then(|| Duration::from_millis(question.wait_ms));
-        let proxied = ProxyRequest::decode(&question.proxy_request);
-        let notice_delay = NOTICE_DELAY.min(patience.unwrap_or_default() / 4);
+        let key = Key::new(question.key.clone()).ok().filter(|_| is_ours);
+        let notice_delay = NOTICE_DELAY.min(Duration::from_millis(question.wait_ms) / 4);
         async move {
             let answer = |report: Option<FetchReport>| {
                 let times = report.as_ref().and_then(|report| report.times);
@@ -191,32 +188,12 @@ impl FollowerStream {
                     ..FetchResponse::default()
                 }
             };
-            if let Some((key, request)) = key.as_ref().zip(proxied).filter(|_| !is_refused) {
-                let _ = answers.send(Ok(answer(None))).await;
-                let calls = server.flights.origin_calls();
-                let older = Box::pin(calls.read_for_older(key, request, need != Need::IfDue)).await;
-                let response = FetchResponse {
-                    private_response: older.response,
-                    error_response: older.error_response,
-                    ..answer(Some(older.report))
-                };
-                let _ = answers.send(Ok(response)).await;
-                return id;
-            }
             let signals = FetchSignals::default();
             let report: FetchReport = match &key {
                 Some(_) if is_refused => FetchOutcome::Overloaded.into(),
                 None => FetchOutcome::NotLeading.into(),
                 Some(key) => {
-                    let fetch = server.serve_request(
-                        key,
-                        need,
-                        is_linearizable,
-                        patience,
-                        &replica,
-                        &signals,
-                    );
-                    let fetch = Box::pin(fetch);
+                    let fetch = Box::pin(server.serve_request(key, &question, &replica, &signals));
                     let notify = async {
                         signals.call_started.cancelled().await;
                         tokio::time::sleep(notice_delay).await;

@@ -1,11 +1,13 @@
 //! Cluster-wide fetch coalescing, with concurrent readers, refresh-ahead and leader failure.
 
+mod denials;
 pub(crate) mod efficiency;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod failover_clients;
 pub(crate) mod fairness;
 #[cfg(feature = "rocksdb")]
 mod handback;
+mod invalidated;
 mod known_changes;
 pub(crate) mod negative;
 pub(crate) mod origin_headers;

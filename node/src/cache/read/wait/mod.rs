@@ -37,12 +37,12 @@ use crate::{
     cache::router::Router,
     error::Error,
     policy::{
-        ConfigVersion, Policy,
+        Policy,
         rules::{CurrentRules, Rules},
     },
     refresh::{
-        BRIEF_WAIT, Failure, FetchConsistency, FetchOutcome, FetchReport, FetchTimes, Need,
-        Refresher, fetch_with_leader_check,
+        BRIEF_WAIT, Failure, FetchConsistency, FetchOutcome, FetchReport, FetchTerms, FetchTimes,
+        Need, Refresher, fetch_with_leader_check,
     },
     telemetry::metrics::usage::{ReadState, WaitingRead},
 };
@@ -89,6 +89,8 @@ enum WaitOutcome {
     Unstored(Bytes, String, Option<FetchTimes>),
     /// The leader served the read, because this replica lags or has other policies.
     Leader(v1::BatchGetResponse),
+    /// The origin has answered with 403 or 451, so the stored value is not served.
+    Denied(Failure),
     /// No value, although no fetch failed.
     Absent,
     /// No value, and the key has no upstream.
@@ -99,7 +101,7 @@ enum WaitOutcome {
 pub(super) enum Wait {
     /// No value can be served.
     Miss,
-    /// The value is past `stale_while_revalidate`. It is served if the fetch takes longer than this.
+    /// The value is invalidated, or past `stale_while_revalidate`. It is served if the fetch takes longer than this.
     Refresh(View, Duration),
     /// The request rules out the stored value.
     Refetch(Option<View>),
@@ -174,6 +176,15 @@ impl KeyRead<'_> {
                 let age_ms = times.map_or(0, |times| times.age_at(now));
                 answer::unstored(value, content_type, age_ms, upstream)
             }
+            WaitOutcome::Denied(failure) => {
+                let failed = FailedRead {
+                    upstream: policy.map_or("", |policy| &policy.upstream),
+                    now,
+                    is_client_deadline: false,
+                    has_value: false,
+                };
+                return Err(failed.error(FetchOutcome::Failed(failure)));
+            }
             WaitOutcome::Absent => answer::miss(self.evaluator.absent_upstream_status(key, policy)),
             WaitOutcome::NoUpstream => answer::miss(UpstreamStatus::default()),
             WaitOutcome::Leader(response) => {
@@ -196,14 +207,14 @@ impl KeyRead<'_> {
                 Break(served) => Ok(served),
             },
             Wait::Refetch(live) => self.refetch(live, policy).await,
-            Wait::NetworkFirst(Some(live))
-                if self.rules.policy_set().node.version >= ConfigVersion::V2 =>
-            {
-                self.revalidate(live, policy).await
-            }
-            Wait::NetworkFirst(live) => {
-                self.fetch_or_fall_back(live, policy, policy.hard_timeout)
-                    .await
+            Wait::NetworkFirst(None) => self.refetch(None, policy).await,
+            Wait::NetworkFirst(Some(live)) => {
+                let mut outcome = self.revalidate(live, policy).await?;
+                // Even a fresh value is only the fallback of this policy.
+                if let WaitOutcome::Unrefreshed { status, .. } = &mut outcome {
+                    status.get_or_insert(FetchStatus::Skipped);
+                }
+                Ok(outcome)
             }
             Wait::Revalidation(live) => self.revalidate(live, policy).await,
         }
@@ -336,7 +347,7 @@ impl KeyRead<'_> {
         forwarded.await
     }
 
-    async fn fetch(&self, policy: &Policy, need: Need, deadline: &Deadline) -> FetchReport {
+    fn terms(&self, need: Need, has_fallback: bool) -> FetchTerms {
         let consistency = if self.is_linearizable {
             FetchConsistency::Linearizable
         } else if self.options.fetch.allows_overlay {
@@ -344,13 +355,21 @@ impl KeyRead<'_> {
         } else {
             FetchConsistency::Leader
         };
+        FetchTerms {
+            need,
+            consistency,
+            has_fallback,
+        }
+    }
+
+    async fn fetch(&self, policy: &Policy, terms: FetchTerms, deadline: &Deadline) -> FetchReport {
         let refresher = self.refresher;
-        let fetch = refresher.fetch_for_read(self.key, policy, deadline.left(), need, consistency);
+        let fetch = refresher.fetch_for_read(self.key, policy, deadline.left(), terms);
         fetch.await
     }
 
-    /// Waits up to `limit` for a refresh of a value past `stale_while_revalidate`, then serves the stored
-    /// value.
+    /// Waits up to `limit` for the refresh of a value that is no longer served at once, then serves the
+    /// stored value.
     async fn wait_for_refresh(
         &self,
         old: View,
@@ -364,7 +383,7 @@ impl KeyRead<'_> {
         let fetch = async {
             tokio::select! {
                 biased;
-                report = self.fetch(policy, Need::IfDue, &wait_deadline) => report,
+                report = self.fetch(policy, self.terms(Need::IfDue, true), &wait_deadline) => report,
                 () = self.stays_queued(policy), if limit > policy.soft_timeout => FetchOutcome::Overloaded.into(),
             }
         };
@@ -384,6 +403,9 @@ impl KeyRead<'_> {
                 content_type,
                 ..
             } => return Ok(WaitOutcome::Unstored(value, content_type, times)),
+            FetchOutcome::Failed(failure) if failure.is_denial() => {
+                return Ok(WaitOutcome::Denied(failure));
+            }
             FetchOutcome::Committed { revision } => {
                 // If this replica applies it too late, the old value is still within its window.
                 let applied = self.replica.wait_for_revision(revision, &wait_deadline);
@@ -412,11 +434,13 @@ impl KeyRead<'_> {
         }
     }
 
-    /// Resolves if the key's refresh has not started after a brief wait. A limit may hold it back for long.
+    /// Resolves if the key's refresh has not started after a brief wait. The leader refuses at once only
+    /// what it can foresee.
     async fn stays_queued(&self, policy: &Policy) {
         tokio::time::sleep(BRIEF_WAIT).await;
         let moment = self.deadline.at_most(BRIEF_WAIT / 4);
-        if self.fetch(policy, Need::IfDue, &moment).await.outcome != FetchOutcome::Overloaded {
+        let terms = self.terms(Need::IfDue, true);
+        if self.fetch(policy, terms, &moment).await.outcome != FetchOutcome::Overloaded {
             std::future::pending().await
         }
     }
@@ -454,7 +478,8 @@ impl KeyRead<'_> {
         let is_client_deadline = !wait_deadline.is_before(self.deadline);
         let mut need = required.need;
         for _ in 0..FETCHES_MAX {
-            let fetch = pin!(self.fetch_recent(policy, need, start, &wait_deadline));
+            let terms = self.terms(need, required.falls_back);
+            let fetch = pin!(self.fetch_recent(policy, terms, start, &wait_deadline));
             let fetch = fetch_with_leader_check(
                 self.refresher.context(),
                 self.replica,
@@ -472,6 +497,9 @@ impl KeyRead<'_> {
                     content_type,
                     ..
                 } => return Ok(WaitOutcome::Unstored(value, content_type, times)),
+                FetchOutcome::Failed(failure) if failure.is_denial() => {
+                    return Ok(WaitOutcome::Denied(failure));
+                }
                 FetchOutcome::NoPolicy => return self.wait_by_new_rules(required).await,
                 failed => {
                     let began = self.wait_began(start);
@@ -529,13 +557,13 @@ impl KeyRead<'_> {
     async fn fetch_recent(
         &self,
         policy: &Policy,
-        mut need: Need,
+        mut terms: FetchTerms,
         start: WaitStart,
         deadline: &Deadline,
     ) -> FetchReport {
         let (fetch, mut is_retry) = (&self.options.fetch, false);
         loop {
-            let report = self.fetch(policy, need, deadline).await;
+            let report = self.fetch(policy, terms, deadline).await;
             let is_committing = match &report.outcome {
                 FetchOutcome::Committed { .. } => false,
                 FetchOutcome::Unstored { class, .. } => *class == FailureClass::Unspecified,
@@ -543,11 +571,11 @@ impl KeyRead<'_> {
             };
             let began = self.wait_began(start);
             let is_outdated = |times| is_outdated(times, fetch, began);
-            if need == Need::Newest || !report.times.is_some_and(is_outdated) {
+            if terms.need == Need::Newest || !report.times.is_some_and(is_outdated) {
                 return report;
             }
             // Only `Newest` is sure not to join the same flight, but it shares fewer calls.
-            need = if is_committing || is_retry {
+            terms.need = if is_committing || is_retry {
                 Need::Newest
             } else {
                 Need::Anew

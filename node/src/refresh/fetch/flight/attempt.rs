@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Revision,
+    Revision,
     limits::VALUE_BYTES_MAX,
     peer::{self, CommitFetch, commit_fetch},
     timeline::{Millis, after},
@@ -15,7 +15,7 @@ use holdfast_raft::View;
 use super::call::{CallFailure, CallResult, FetchedBody};
 use crate::{
     policy::{
-        ConfigVersion, ExplicitSettings, Policy, directives, millis,
+        ExplicitSettings, Policy, directives, millis,
         proxy::ProxySettings,
         refresh_point::{RefreshPoint, allow_for_a_read, fit_interval, is_same_expiry},
         source::SourceHash,
@@ -84,21 +84,8 @@ impl FetchAttempt<'_> {
         source != self.source && current.is_some_and(|it| it.upstream == self.policy.upstream)
     }
 
-    pub(in crate::refresh) fn config_version(&self) -> ConfigVersion {
-        self.node.rules.load().policy_set().node.version
-    }
-
     pub(in crate::refresh) fn logged_key(&self) -> String {
         logged_key(&self.flight.key, self.policy.redact_keys)
-    }
-
-    pub(in crate::refresh) fn has_directives(&self) -> bool {
-        self.flight.replica.supports(Feature::Directives)
-    }
-
-    /// A 304 may omit the directives, so an entry stored without them is fetched in full once.
-    pub(in crate::refresh) fn can_apply_not_modified(&self, stored: &View) -> bool {
-        stored.directives().is_some() || !self.has_directives()
     }
 
     pub(in crate::refresh) fn value_bytes_max(&self) -> u64 {
@@ -128,7 +115,7 @@ impl FetchAttempt<'_> {
             FetchedBody::Nothing => !stored.is_negative() || response.control.no_store,
             FetchedBody::New(_) | FetchedBody::Same(_) => response.control.no_store,
         };
-        self.stored.is_some_and(is_superseded) && self.has_directives()
+        self.stored.is_some_and(is_superseded)
     }
 
     /// Builds the commit's payload and its metric label. An unchanged value only gets a new
@@ -148,7 +135,7 @@ impl FetchAttempt<'_> {
         let took_ms = millis(response.took.saturating_add(waited));
         let age_ms = millis(response.control.age);
         self.allow_for_late_commit(&mut lifetime, response, waited);
-        let source = self.source.stored(self.flight.replica.feature_level());
+        let source = self.source.stored();
         let patched = self.stored.filter(|_| response.patch.is_some());
         match (&response.body, patched) {
             (FetchedBody::Same(stored), _) | (_, Some(stored)) => {
@@ -184,16 +171,17 @@ impl FetchAttempt<'_> {
             (FetchedBody::Nothing, None) => {
                 let latency = self.queue.average_latency();
                 let (point, random) = self.refresh_point(response, false);
-                let lifetime = self.policy.negative_lifetime_with(point, random, latency);
-                let tags = if self.flight.replica.has_barriers() {
-                    response.tags.clone()
-                } else {
-                    Vec::new()
-                };
+                let mut lifetime = self.policy.negative_lifetime_with(point, random, latency);
+                // An outage still finds a record deleted. Keys that never had a value are too many to keep.
+                let had_value =
+                    |live: &View| !live.is_negative() || live.timeline().stale_if_error > 0;
+                if self.live.is_some_and(had_value) {
+                    lifetime.stale_if_error_ms = self.policy.stale_if_error.as_millis();
+                }
                 let not_found = peer::NotFound {
                     lifetime: Some(lifetime),
                     took_ms,
-                    tags,
+                    tags: response.tags.clone(),
                     source,
                 };
                 (commit_fetch::Result::NotFound(not_found), "negative")
@@ -210,7 +198,7 @@ impl FetchAttempt<'_> {
         let is_refetched = self.live.is_some_and(|it| it.origin() == Origin::Fetched);
         let random = if is_refetched { 0.0 } else { rand::random() };
         let caching = (!matches!(response.body, FetchedBody::Nothing)).then_some(&response.control);
-        if self.config_version() >= ConfigVersion::V2 && self.policy.is_short_lived(caching) {
+        if self.policy.is_short_lived(caching) {
             return (RefreshPoint::Early { after_miss }, random);
         }
         let is_batched = self.upstream.limits().batch.keys > 1;
@@ -250,12 +238,8 @@ impl FetchAttempt<'_> {
             Some(point) => (point, 0.0),
             None => self.refresh_point(response, self.live.is_none()),
         };
-        let is_v2 = self.config_version() >= ConfigVersion::V2;
-        let mut latency = self.queue.average_latency();
-        if is_v2 {
-            // One endpoint can be much slower than its upstream's average.
-            latency = latency.max(response.took);
-        }
+        // One endpoint can be much slower than its upstream's average.
+        let latency = self.queue.average_latency().max(response.took);
         let mut lifetime = self
             .policy
             .lifetime_with(point, &response.control, random, latency);
@@ -271,7 +255,7 @@ impl FetchAttempt<'_> {
             lifetime.keep_ms = 0;
         }
         self.adjust_lifetime(&mut lifetime, response);
-        if is_v2 && response.pause.is_none() {
+        if response.pause.is_none() {
             self.avoid_waits(&mut lifetime, point, response);
         }
         lifetime
@@ -334,7 +318,7 @@ impl FetchAttempt<'_> {
     ) -> Option<FetchOutcome> {
         let (value, content_type) = match &response.body {
             FetchedBody::Nothing if response.control.no_store => {
-                return self.unstored_not_found(response);
+                return Some(self.unstored_not_found(response));
             }
             FetchedBody::Nothing => return None,
             FetchedBody::New(value) => (value.body.clone(), value.content_type.clone()),
@@ -350,19 +334,14 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns the outcome for waiters when a "not found" is not stored.
-    pub(in crate::refresh) fn unstored_not_found(
-        &self,
-        response: &CallResult,
-    ) -> Option<FetchOutcome> {
-        // An older follower would serve this as a value.
-        let is_supported = self.flight.replica.supports(Feature::OvertakenResults);
-        is_supported.then(|| FetchOutcome::Unstored {
+    pub(in crate::refresh) fn unstored_not_found(&self, response: &CallResult) -> FetchOutcome {
+        FetchOutcome::Unstored {
             value: Bytes::new(),
             content_type: NOT_FOUND_TYPE.to_owned(),
             tags: response.tags.clone(),
             started: self.started,
             class: FailureClass::Unspecified,
-        })
+        }
     }
 
     /// Returns the value of an entry that the upstream has confirmed, unless it is no longer at hand.
@@ -461,8 +440,7 @@ impl FetchAttempt<'_> {
     /// Returns a shorter delay than the policy's, if that would hide the origin's recovery from the
     /// readers of a value past its stale window.
     fn bounded_backoff(&self, policy: &Policy, now: Millis) -> Option<Duration> {
-        let is_bounded = self.config_version() >= ConfigVersion::V2 && !self.explicit.retry_cap;
-        let live = self.live.filter(|_| is_bounded)?;
+        let live = self.live.filter(|_| !self.explicit.retry_cap)?;
         let window_left = Duration::from_millis(live.timeline().stale_until().saturating_sub(now));
         let longest = window_left.max(BreakerSettings::DEFAULT.open);
         let earlier = self.queue.gate.failures.last(&self.flight.key, self.live);

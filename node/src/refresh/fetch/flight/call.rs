@@ -14,9 +14,7 @@ use tracing::Instrument as _;
 
 use super::attempt::FetchAttempt;
 use crate::{
-    policy::{
-        ConfigVersion, Matched, OnNotFound, Window, accept::PreviousValue, directives, millis,
-    },
+    policy::{Matched, OnNotFound, Window, accept::PreviousValue, directives, millis},
     refresh::fetch::{
         outcome::{FetchOutcome, FetchReport, FetchTimes, Need},
         tags,
@@ -34,7 +32,7 @@ pub(in crate::refresh) struct CallResult {
     pub(in crate::refresh) control: CacheDirectives,
     /// The least time until a refresh, if an old `Date` has used up most of the lifetime.
     pub(in crate::refresh) pause: Option<Duration>,
-    /// `None` if the cluster cannot store them yet.
+    /// `None` for a "not found".
     pub(in crate::refresh) directives: Option<Box<Directives>>,
     pub(in crate::refresh) validators: Option<Validators>,
     pub(in crate::refresh) tags: Vec<String>,
@@ -169,14 +167,12 @@ impl FetchAttempt<'_> {
             known: known.as_ref(),
             is_waited_for: flight.reporter.has_waiters(),
         };
-        let call = upstream.fetch_with_directives(params);
+        let call = upstream.fetch(params);
         let result = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
-        let result = result.unwrap_or(Err(FailureClass::Timeout.into()));
+        let mut result = result.unwrap_or(Err(FailureClass::Timeout.into()));
         let may_lag = upstream.lagging_calls() != lagging_calls;
         let is_from_primary =
             standby_misses.is_some() && upstream.standby_misses() == standby_misses;
-        let http_directives = result.as_ref().ok().and_then(|(_, directives)| *directives);
-        let mut result = result.map(|(fetched, _)| fetched);
         let mut not_found_tags = Vec::new();
         if let Ok(fetched) = &mut result
             && upstream
@@ -219,6 +215,7 @@ impl FetchAttempt<'_> {
             }
             result => result?,
         };
+        let http_directives = fetched.http_directives;
         let result = self.interpret(fetched, http_directives, &policy_tags, times)?;
         self.queue.record_latency(latency);
         Ok(result)
@@ -240,12 +237,8 @@ impl FetchAttempt<'_> {
             ..
         } = times;
         let answered_at = self.flight.replica.now();
-        let can_revalidate = self.flight.replica.can_revalidate();
         // No validator may later confirm a value that may lack a change.
-        let validators = fetched
-            .validators
-            .take()
-            .filter(|_| !may_lag && can_revalidate);
+        let validators = fetched.validators.take().filter(|_| !may_lag);
         let validators = validators.map(|new| tags::mix_into(&new, policy_tags));
         let received =
             http_directives.unwrap_or_else(|| directives::from_cache_directives(&fetched.said));
@@ -263,7 +256,7 @@ impl FetchAttempt<'_> {
             body,
             control,
             pause,
-            directives: self.has_directives().then(|| Box::new(directives)),
+            directives: Some(Box::new(directives)),
             validators,
             tags,
             took: times.took(answered_at),
@@ -288,7 +281,8 @@ impl FetchAttempt<'_> {
             .filter(|stored| !self.needs_full_fetch(stored))
             // A 304 keeps the stored tags, so revalidate only if they still match the policy's.
             .filter(|stored| stored.tags().to_vec().starts_with(policy_tags))
-            .filter(|stored| self.can_apply_not_modified(stored))
+            // A 304 may omit the directives, so an entry stored without them is fetched in full once.
+            .filter(|stored| stored.directives().is_some())
             .and_then(View::validators)
             .map(|known| tags::mix_into(&known, policy_tags))
     }
@@ -314,9 +308,6 @@ impl FetchAttempt<'_> {
         let pause = directives::count_date(&mut control, &received, requested_ms);
         // A timeline cannot begin before the epoch, and the excess would count as freshness.
         control.age = control.age.min(Duration::from_millis(began_at));
-        if !self.flight.replica.can_revalidate() {
-            control.age = Duration::ZERO;
-        }
         directives::limit_to_redirects(&mut control, &received, self.policy);
         (directives, control, pause)
     }
@@ -372,7 +363,7 @@ impl FetchAttempt<'_> {
         }
         let is_known = |stored: &&View| stored.tags().to_vec() == tags && is_same(stored, &value);
         let stored = stored.filter(|stored| !may_lag || stored.validators().is_none());
-        match stored.filter(|stored| self.flight.replica.can_revalidate() && is_known(stored)) {
+        match stored.filter(is_known) {
             Some(stored) => Ok((FetchedBody::Same(stored.clone()), tags)),
             None => Ok((FetchedBody::New(value), tags)),
         }
@@ -424,23 +415,22 @@ impl FetchAttempt<'_> {
     /// Returns whether `failed` is a "not found" that counts as a result rather than a failure.
     /// `is_from_primary` means that a database's primary reported it.
     fn accepts_not_found(&self, failed: &FetchFailed, is_from_primary: bool) -> bool {
-        let (flight, policy) = (self.flight, self.policy);
+        let policy = self.policy;
         let is_not_found =
             failed.class == FailureClass::Status && matches!(failed.status, 404 | 410);
-        if !is_not_found || !flight.replica.can_revalidate() {
+        if !is_not_found {
             return false;
         }
         let caches_absence = !policy.negative_ttl.is_zero();
         let Some(live) = self.live.filter(|live| !live.is_negative()) else {
             return caches_absence;
         };
-        // Without a notification, or a gap that may have hidden one, a 404 may be the upstream's fault.
+        // Without a notification, or a gap that may have hidden one, a 404 may be the upstream's fault, and is
+        // left to `denials`.
         let is_notified = (self.upstream.has_notifications() && live.is_invalidated())
             || self.may_have_changed(live);
-        let is_certain = is_from_primary && self.config_version() >= ConfigVersion::V2;
-        let is_deleted = policy.on_not_found == OnNotFound::Negative
-            || (!self.explicit.on_not_found && (is_notified || is_certain));
-        is_deleted && (caches_absence || self.has_directives())
+        policy.on_not_found == OnNotFound::Negative
+            || (!self.explicit.on_not_found && (is_notified || is_from_primary))
     }
 }
 

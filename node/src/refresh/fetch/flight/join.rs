@@ -110,6 +110,13 @@ impl Flights {
             let rank = policy.rank(cause);
             let request = request.under(policy).waiting(deadline.left());
             let request = live.map_or(request, |view| request.replacing(view));
+            if let Some(view) = live.filter(|_| request.has_fallback)
+                && !queue.is_awaited_or_running(key)
+                && queue.is_congested(&self.node)
+            {
+                self.join_queue(&queue, request, rank, Some(view.timeline().due_at()));
+                return FetchOutcome::Overloaded.into();
+            }
             let Some(mut waiter) = self.join_queue(&queue, request, rank, None) else {
                 return FetchOutcome::Overloaded.into();
             };
@@ -134,7 +141,10 @@ impl Flights {
                     if request.is_linearizable
                         && self.leaves_older_value(request, &report.outcome).await =>
                 {
-                    if let Some(failure) = request.failure_to_store(&report.outcome).await {
+                    // A denial that is in doubt may be taken back, so this reader ends the doubt.
+                    if !queue.denials.confirm(key)
+                        && let Some(failure) = request.failure_to_store(&report.outcome).await
+                    {
                         return FetchOutcome::Failed(failure).into();
                     }
                     if deadline.limit(waiter.ended()).await.is_err() {
@@ -267,7 +277,7 @@ impl FlightRequest<'_> {
 mod tests {
     use super::*;
     use crate::refresh::{
-        FetchConsistency,
+        FetchConsistency, FetchTerms,
         fetch::waiter::ProgressReporter,
         test_support::{Node, PATIENCE, key, policy},
     };
@@ -278,13 +288,8 @@ mod tests {
         let key = key("a");
         let policy = policy();
         let refresher = &node.refresher;
-        let fetch = refresher.fetch_for_read(
-            &key,
-            &policy,
-            PATIENCE,
-            Need::IfDue,
-            FetchConsistency::Leader,
-        );
+        let terms = FetchTerms::new(Need::IfDue, FetchConsistency::Leader);
+        let fetch = refresher.fetch_for_read(&key, &policy, PATIENCE, terms);
         let times = fetch.await.times;
         node.applied(|node| node.view(&key).is_some()).await;
         let revision = node.view(&key).unwrap().changed();

@@ -4,6 +4,7 @@ pub(in crate::refresh) mod attempt;
 mod background;
 pub(in crate::refresh) mod call;
 pub(in crate::refresh) mod commit;
+mod denied;
 pub(in crate::refresh) mod group;
 mod join;
 mod overtaken;
@@ -48,6 +49,8 @@ pub(crate) struct Flights {
     pub(in crate::refresh) commit_groups: CommitGroups,
     /// Wakes the pacing task.
     joined: Notify,
+    /// Wakes the task that settles denials.
+    denials_changed: Notify,
 }
 
 impl Flights {
@@ -68,6 +71,7 @@ impl Flights {
             proxies: proxies.clone(),
             commit_groups: CommitGroups::default(),
             joined: Notify::new(),
+            denials_changed: Notify::new(),
         })
     }
 

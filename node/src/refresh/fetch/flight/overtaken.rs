@@ -64,7 +64,7 @@ impl FetchAttempt<'_> {
         let (flight, replica) = (self.flight, &self.flight.replica);
         flight.set_overtaken();
         let mut outcome = match response.body {
-            FetchedBody::Nothing => self.unstored_not_found(response)?,
+            FetchedBody::Nothing => self.unstored_not_found(response),
             FetchedBody::New(_) | FetchedBody::Same(_) => unstored?,
         };
         if let FetchOutcome::Unstored { started, .. } = &mut outcome

@@ -6,7 +6,7 @@
 //!                                                           └─► overtaken: only earlier waiters get it
 //! ```
 //! No waiter gets a value that was fetched before a change that its client could know of.
-//! A failed fetch leaves the stored value unchanged. A flight always ends, and once running it
+//! A failed fetch leaves the stored value unchanged, unless the origin has denied it. A flight always ends, and once running it
 //! continues even if all its waiters leave.
 
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use holdfast_raft::View;
 use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
+    call::FetchedBody,
 };
 use crate::{
     policy::{Matched, Policies, rules::Rules},
@@ -223,9 +224,14 @@ impl RunningFlight<'_> {
             Ok(response) => response,
             Err(failed) => {
                 hold_if_requested(&flights.node, queue, &failed, None).await;
-                return Some(attempt.failed(failed, &causes.of(&failed)));
+                let denial =
+                    Box::pin(attempt.answer_denial(flights, &failed, matched, rules)).await;
+                return denial.or_else(|| Some(attempt.failed(failed, &causes.of(&failed))));
             }
         };
+        if !matches!(response.body, FetchedBody::Nothing) {
+            attempt.note_success(flights, began);
+        }
         attempt.note_no_store(response.control.no_store);
         let responded_at = flights.node.clock.monotonic();
         let mut _room = None;

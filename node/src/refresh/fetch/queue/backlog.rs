@@ -62,6 +62,10 @@ impl Backlog {
         self.places.len()
     }
 
+    pub(super) fn contains(&self, key: &Key) -> bool {
+        self.places.contains_key(key)
+    }
+
     pub(super) fn push(&mut self, key: Key, rank: FetchRank, demand: Demand) {
         self.arrived += 1;
         self.insert(

@@ -7,6 +7,7 @@
 
 mod backlog;
 mod collector;
+mod congestion;
 mod gaps;
 mod reservation;
 mod slots;
@@ -50,6 +51,7 @@ use crate::{
     refresh::{
         breaker::gate::UpstreamGate,
         demand::{Demand, ValueAge},
+        denials::Denials,
         failover::NO_TERM,
         status_map::{StatusGuard, StatusMap},
     },
@@ -71,6 +73,7 @@ const LATENCY_SMOOTHING: u64 = 8;
 pub(crate) struct FetchQueue {
     upstream: Arc<str>,
     pub(crate) gate: UpstreamGate,
+    pub(in crate::refresh) denials: Denials,
     pub(crate) metrics: UpstreamMetrics,
     /// The estimated first expiry of a value, while the upstream is not called.
     pub(in crate::refresh) idle_end: Mutex<Option<Millis>>,
@@ -117,6 +120,8 @@ pub(crate) struct FlightRequest<'a> {
     pub(crate) need: Need,
     /// The caller takes no unstored value that a later read could go back from.
     pub(crate) is_linearizable: bool,
+    /// The caller takes the stored value rather than wait in a congested queue.
+    pub(crate) has_fallback: bool,
     replaced: ValueAge,
     /// The key's policy has `refresh: always`.
     is_always: bool,
@@ -132,6 +137,7 @@ impl<'a> FlightRequest<'a> {
             term,
             need,
             is_linearizable: false,
+            has_fallback: false,
             replaced: ValueAge::UNKNOWN,
             is_always: false,
             patience: Duration::MAX,
@@ -141,6 +147,13 @@ impl<'a> FlightRequest<'a> {
     pub(crate) fn linearizable(self, is_linearizable: bool) -> Self {
         Self {
             is_linearizable,
+            ..self
+        }
+    }
+
+    pub(crate) fn with_fallback(self, has_fallback: bool) -> Self {
+        Self {
+            has_fallback,
             ..self
         }
     }
@@ -242,6 +255,7 @@ impl FetchQueue {
         Arc::new(Self {
             upstream: upstream.into(),
             gate: UpstreamGate::default(),
+            denials: Denials::default(),
             metrics,
             idle_end: Mutex::default(),
             gaps: NotificationGaps::default(),

@@ -7,7 +7,6 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Feature,
     peer::{CallLedger, CallQuota, ReserveCalls, command::Op, outcome},
     timeline::after,
 };
@@ -95,16 +94,8 @@ impl FetchQueue {
         let spare = account.spare_calls(&mut state, now);
         let wanted = self.flights.lock().slots.calls_wanted(now, spare);
         let wanted = if wanted > 0 { wanted.max(ahead) } else { 0 };
-        if !first.supports(Feature::CallReservations) {
-            // Older leaders pace themselves by their share, so this one does too.
-            let rules = node.rules.load();
-            let share = rules.upstream(self.upstream()).map(|it| it.share());
-            let own = share.unwrap_or_default().of_quota(quota);
-            account.grant_locally(&mut state, own, wanted, 1);
-            return None;
-        }
         if first.leader_lost_for().is_some() || node.is_failing_over(first) {
-            account.grant_locally(&mut state, quota, wanted, account.nodes());
+            account.grant_locally(&mut state, wanted);
             return None;
         }
         if now < state.not_before {
@@ -116,6 +107,14 @@ impl FetchQueue {
         }
         state.is_in_flight = true;
         Some(async move { account.reserve(wanted).await })
+    }
+
+    /// Returns how many calls a limit per minute or hour has left to reserve.
+    pub(super) fn unreserved_calls(self: &Arc<Self>, node: &NodeContext) -> u64 {
+        self.call_account(node).map_or(0, |account| {
+            let ledger = account.ledger(&mut self.reservation.lock());
+            ledger.available(account.quota)
+        })
     }
 
     /// Returns `None` unless the upstream has a limit per minute or hour.
@@ -138,8 +137,8 @@ impl FetchQueue {
 
 impl CallAccount {
     /// Returns this node's copy of the ledger as of now, including its unreported calls.
-    fn ledger(&self, state: &mut ReservationState, quota: CallQuota) -> CallLedger {
-        let now = self.first.now();
+    fn ledger(&self, state: &mut ReservationState) -> CallLedger {
+        let (quota, now) = (self.quota, self.first.now());
         let mut ledger = self.first.call_ledger(self.queue.upstream(), self.node_id);
         ledger.advance(quota, now);
         state.unreserved.advance(quota, now);
@@ -153,10 +152,10 @@ impl CallAccount {
         let last_miss_at = self.queue.flights.lock().slots.last_miss_at;
         let period = Duration::from_millis(self.quota.period_ms);
         let has_misses = last_miss_at.is_some_and(|at| now.saturating_sub(at) < period);
-        if !has_misses || !self.first.supports(Feature::CallReservations) {
+        if !has_misses {
             return u64::MAX;
         }
-        let available = self.ledger(state, self.quota).available(self.quota);
+        let available = self.ledger(state).available(self.quota);
         let CallQuota { burst, calls, .. } = self.quota;
         available.saturating_sub((burst / 2).min(calls / MISS_RESERVE_SHARE))
     }
@@ -169,7 +168,7 @@ impl CallAccount {
         let CallQuota {
             calls, period_ms, ..
         } = self.quota;
-        let is_exhausted = self.ledger(state, self.quota).available(self.quota) == 0;
+        let is_exhausted = self.ledger(state).available(self.quota) == 0;
         let was_exhausted = std::mem::replace(&mut state.was_exhausted, is_exhausted);
         if is_exhausted {
             return 0;
@@ -197,20 +196,14 @@ impl CallAccount {
         members.max(1) as u64
     }
 
-    /// Allows calls without a commit, within one of `shares` equal shares of the room in this node's
-    /// copy of the ledger.
-    fn grant_locally(
-        &self,
-        state: &mut ReservationState,
-        quota: CallQuota,
-        wanted: u64,
-        shares: u64,
-    ) {
+    /// Allows calls without a commit, within this node's share of the room in its copy of the ledger.
+    fn grant_locally(&self, state: &mut ReservationState, wanted: u64) {
+        let quota = self.quota;
         let (now, valid_for) = (self.queue.clock.monotonic(), self.valid_for());
-        let ledger = self.ledger(state, quota);
+        let ledger = self.ledger(state);
         let own = state.unreserved.calls();
         let reserved = ledger.calls().saturating_sub(own);
-        let share = quota.calls.saturating_sub(reserved) / shares;
+        let share = quota.calls.saturating_sub(reserved) / self.nodes();
         let calls = ledger
             .available(quota)
             .min(share.saturating_sub(own))
@@ -261,7 +254,7 @@ impl CallAccount {
                 state.failing_for += spent;
                 state.not_before = now + RETRY_PAUSE;
                 if state.failing_for >= CUT_OFF_AFTER {
-                    self.grant_locally(&mut state, self.quota, wanted, self.nodes());
+                    self.grant_locally(&mut state, wanted);
                 }
             }
         }

@@ -25,6 +25,8 @@ const BURST: Duration = Duration::from_millis(100);
 /// which fail anyway, the keys that must stay fresh get that share too. It applies under a rate limit, or
 /// when no slots are reserved.
 const SHARE: u32 = 4;
+/// An estimate of the wait counts at most this many awaited refreshes.
+const AHEAD_MAX: usize = 4_096;
 /// A flood is judged over at least this long, and this many calls.
 const FLOOD_WINDOW: (Duration, u64) = (Duration::from_secs(2), 8);
 
@@ -286,6 +288,45 @@ impl Slots {
 
     pub(crate) fn waiting(&self) -> usize {
         self.backlog.len()
+    }
+
+    pub(super) fn is_queued(&self, key: &Key) -> bool {
+        self.backlog.contains(key)
+    }
+
+    /// Estimates how long the rate limit would delay a refresh that a reader waits for. A quota has `unreserved`
+    /// calls left.
+    pub(super) fn rate_wait(&self, unreserved: u64, now: Duration) -> Duration {
+        let Some(rate) = self.limits.rate else {
+            return Duration::ZERO;
+        };
+        let ahead = self.calls_ahead();
+        if self.has_quota() {
+            let available = self.allowance.available(now).saturating_add(unreserved);
+            let lacking = (u64::from(ahead) + self.before_call + 1).saturating_sub(available);
+            return rate.interval() * u32::try_from(lacking).unwrap_or(u32::MAX);
+        }
+        let burst = BURST.saturating_sub(rate.interval());
+        (self.pacer.next.saturating_sub(now) + rate.interval() * ahead).saturating_sub(burst)
+    }
+
+    /// Estimates how long such a refresh would wait for a slot, if each call takes `latency`.
+    pub(super) fn slot_wait(&self, latency: Duration) -> Duration {
+        if self.is_free_for(FetchCause::Requested) {
+            return Duration::ZERO;
+        }
+        let slots = (self.limits.max_concurrent - self.reserved()).max(1);
+        latency.mul_f64(f64::from(self.calls_ahead() + 1) / slots as f64)
+    }
+
+    /// Estimates how many queued calls would start before such a refresh. Awaited refreshes take turns with
+    /// the others, and with misses.
+    fn calls_ahead(&self) -> u32 {
+        let misses = self.backlog.misses();
+        let awaited = self.backlog.awaited(AHEAD_MAX);
+        let refreshes = (2 * awaited).min(self.waiting() - misses);
+        let misses = misses.min((refreshes + 1) * (SHARE as usize - 1));
+        (refreshes + misses) as u32
     }
 
     fn may_begin(&self, now: Duration) -> bool {
