@@ -62,6 +62,7 @@ NGINX_API_HTTP = """
     }}
 """
 NGINX_TLS = "ssl; ssl_protocols TLSv1.3; ssl_certificate {cert}; ssl_certificate_key {key}"
+# Like Holdfast's proxy, it has no stale window, and serves an expired response only if the origin fails.
 NGINX_CACHE = """
     proxy_pass http://origin;
     proxy_http_version 1.1;
@@ -69,8 +70,7 @@ NGINX_CACHE = """
     proxy_cache cache;
     proxy_cache_valid 200 {ttl}s;
     proxy_cache_lock on;
-    proxy_cache_background_update on;
-    proxy_cache_use_stale error timeout updating http_500 http_502 http_503 http_504;
+    proxy_cache_use_stale error timeout http_500 http_502 http_503 http_504;
 """
 # The origin's headers decide, and a read of an expired response waits for its revalidation.
 NGINX_REVALIDATING = """
@@ -105,9 +105,22 @@ sub vcl_recv {{
     if (req.url == "/ready") {{ return (synth(200)); }}
     # Varnish would not cache a request with a token.
     unset req.http.Authorization;
+    # No stale window: only a request that has met a failure may use the grace period.
+    set req.grace = 0s;
+    if (req.restarts > 0) {{ set req.grace = 30d; }}
+}}
+sub vcl_miss {{
+    if (req.restarts > 0) {{ return (synth(503)); }}
+}}
+sub vcl_synth {{
+    if (resp.status == 503 && req.restarts == 0) {{ return (restart); }}
+}}
+sub vcl_backend_fetch {{
+    # That request has just called the origin.
+    if (bereq.is_bgfetch) {{ return (abandon); }}
 }}
 sub vcl_backend_response {{
-    if (beresp.status >= 500 && bereq.is_bgfetch) {{ return (abandon); }}
+    if (beresp.status >= 500) {{ return (abandon); }}
     if (beresp.status == 200) {{
         set beresp.ttl = {ttl}s;
         set beresp.grace = 30d;

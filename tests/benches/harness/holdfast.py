@@ -41,9 +41,6 @@ class Build:
     def server(self) -> str:
         return str(self.directory / "holdfastd")
 
-    def has_proxies(self) -> bool:
-        return b"proxies:" in subprocess.check_output([self.server, "default-config"])
-
     def accepts(self, config: Mapping[str, object], directory: Path) -> bool:
         with scratch(directory) as root:
             path = root / "holdfastd.yaml"

@@ -47,8 +47,8 @@ def main(directory: Path, scale: float) -> None:
             routed_loads(session)
         with _session(build, {"memory": {"max_bytes": "10MiB"}}, None, scale, nodes=1) as session:
             small_node(session)
-        for version, fallback, secure in ((1, "none", None), (2, "public", None), (2, "all", credentials)):
-            with _session(build, api_config(origin.port, version, fallback), secure, scale) as session:
+        for fallback, secure in (("none", None), ("public", None), ("all", credentials)):
+            with _session(build, api_config(origin.port, fallback), secure, scale) as session:
                 origin_loads(session)
 
 
@@ -65,11 +65,11 @@ def upstream_config(origin_port: int) -> dict[str, object]:
     }
 
 
-def api_config(origin_port: int, version: int, fallback: str) -> dict[str, object]:
+def api_config(origin_port: int, fallback: str) -> dict[str, object]:
     """Returns `upstream_config` with a proxy that also takes writes, callers' credentials and POSTs that are reads."""
     proxy = {"upstream": "site", "fallback": fallback, "allow_writes": True, "per_caller": True}
     proxy |= {"graphql": ["/api/gql"], "post_reads": ["/v2/*"]}
-    return upstream_config(origin_port) | {"version": version, "proxies": {"web": proxy}}
+    return upstream_config(origin_port) | {"proxies": {"web": proxy}}
 
 
 def http_loads(session: Session) -> None:

@@ -13,14 +13,13 @@ from harness import holdfast
 from harness.holdfast import Build, Node
 from harness.origin import Origin
 from harness.process import Server, Service, restart
-from harness.report import progress
 
 from ... import peers
 from ...settings import HOLDFAST, Settings
 
 INSTANCES = 3
-ON_ACCESS, BY_RATE = "on_access", "by_rate"
-VERSION_2 = {"version": 2}
+BY_RATE = "by_rate"
+REFRESH_MODES = (BY_RATE, "on_access")
 # The cache that the targets apply to, and their reference.
 UNDER_TEST = f"{HOLDFAST}, `{BY_RATE}`"
 THREE_NGINX = "Three nginx"
@@ -58,15 +57,14 @@ class Testbed:
 
     def holdfast(self, build: Build, refresh: str, *, is_proxy: bool = True) -> Cache:
         """Starts a cluster that is read through its proxy, or by the same paths through REST."""
-        origin, is_proxy = self._origin(), is_proxy and build.has_proxies()
+        origin = self._origin()
         url = f"http://127.0.0.1:{origin.port}/{'' if is_proxy else '{1}'}"
         policy = {"ttl": f"{self.ttl_seconds * 1000:.0f}ms", **self.policy}
-        version = VERSION_2 if build.accepts(VERSION_2, self.settings.directory) else {}
-        # The build under test is measured with its default, which a baseline may not share.
-        if not version or refresh != BY_RATE or build.name != HOLDFAST:
+        if refresh != BY_RATE:
             policy["refresh"] = refresh
         config: dict[str, object] = {
-            **version,
+            # Only a baseline of 0.1.4 needs it.
+            "version": 2,
             "upstreams": {"origin": {"http": {"url": url}, **self.upstream}},
             "policies": [{"match": "key/*", "upstream": "origin", **policy}],
         }
@@ -121,14 +119,6 @@ def new_value() -> bytes:
 def _long_value() -> bytes:
     """Returns `new_value` with random digits after it."""
     return (b"%s%d" % (new_value(), random.getrandbits(4 * API_VALUE_BYTES)))[:API_VALUE_BYTES]
-
-
-def refresh_modes(settings: Settings, build: Build) -> list[str]:
-    """Returns `by_rate` if the build has it, and then `on_access`."""
-    if build.accepts({"policy_defaults": {"refresh": BY_RATE}}, settings.directory):
-        return [BY_RATE, ON_ACCESS]
-    progress(f"{build.name} refuses `refresh: {BY_RATE}`, so it runs with `{ON_ACCESS}`")
-    return [ON_ACCESS]
 
 
 def restart_all(caches: Sequence[Cache], stack: ExitStack) -> None:

@@ -7,7 +7,7 @@ from statistics import mean
 from ...comparison import Comparison, Target
 from ...settings import BASELINE, HOLDFAST, Settings
 from . import driver, writes
-from .caches import INSTANCES, UNDER_TEST, Testbed, refresh_modes
+from .caches import INSTANCES, REFRESH_MODES, UNDER_TEST, Testbed
 from .driver import Counts, Phase, Zipf
 
 READS_PER_SECOND = 200
@@ -45,7 +45,7 @@ def run(settings: Settings, report: Comparison) -> None:
 
     with ExitStack() as stack:
         testbed = Testbed(settings, stack, TTL_SECONDS, ORIGIN_SECONDS)
-        caches = [testbed.holdfast(build, mode) for build in settings.builds for mode in refresh_modes(settings, build)]
+        caches = [testbed.holdfast(build, mode) for build in settings.builds for mode in REFRESH_MODES]
         caches += [*testbed.nginx(KEYS), testbed.varnish()] if settings.has_peers else []
         driver.drive([(caches, phases)], stack)
 

@@ -10,7 +10,7 @@ from harness.resp import Connection
 from ...comparison import Comparison, Target
 from ...settings import Settings
 from . import driver
-from .caches import Cache, Testbed, new_value, refresh_modes
+from .caches import REFRESH_MODES, Cache, Testbed, new_value
 from .driver import Phase, Zipf
 
 KEYS = 100_000
@@ -29,9 +29,7 @@ def run(settings: Settings, report: Comparison) -> None:
         testbed = Testbed(settings, stack, TTL_SECONDS, 0, {"rate_limit": f"{CALLS_PER_SECOND}/s"})
         # A client can write a plain value, but not a proxy's response.
         caches = [
-            testbed.holdfast(build, mode, is_proxy=False)
-            for build in settings.builds
-            for mode in refresh_modes(settings, build)
+            testbed.holdfast(build, mode, is_proxy=False) for build in settings.builds for mode in REFRESH_MODES
         ]
         for cache in caches:
             preload(cache)

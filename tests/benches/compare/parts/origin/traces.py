@@ -13,12 +13,9 @@ from ...comparison import Comparison, Target, spread
 from ...settings import PLAIN, Settings
 from ...trace import Trace, load
 from . import driver
-from .caches import API_VALUE_BYTES, INSTANCES, THREE_NGINX, Cache, Testbed, refresh_modes
+from .caches import API_VALUE_BYTES, BY_RATE, INSTANCES, THREE_NGINX, Cache, Testbed
 from .driver import Phase, Read
 
-# nginx limits neither its calls in flight nor how long it serves a stale value.
-UPSTREAM = {"max_concurrent": 512}
-POLICY = {"stale_while_revalidate": "forever"}
 LATE_SHARE_MAX = 0.05
 CPU_TARGET = Target(1.5, is_upper=True)
 # Its credit is below. Each line is the number of a product page.
@@ -88,7 +85,7 @@ def _report(
         figures["CPU against three nginx"] = spread(ours)
         if second:
             figures[report.baseline] = spread(second[0])
-        for column in ("Origin calls", "Stale"):
+        for column in ("Origin calls", "Waited", "Stale"):
             cells = phase.column(column).items()
             figures |= {f"{column}: {name}": cell for name, cell in cells if not name.startswith(PLAIN)}
         for row, cell in figures.items():
@@ -100,8 +97,8 @@ def _report(
 
 
 def start(settings: Settings, stack: ExitStack, trace: Trace) -> list[Cache]:
-    testbed = Testbed(settings, stack, trace.ttl_seconds, trace.latency_seconds, UPSTREAM, POLICY, is_api=True)
-    caches = [testbed.holdfast(build, refresh_modes(settings, build)[0]) for build in settings.builds]
+    testbed = Testbed(settings, stack, trace.ttl_seconds, trace.latency_seconds, is_api=True)
+    caches = [testbed.holdfast(build, BY_RATE) for build in settings.builds]
     keys = len({key for _, key in trace.reads})
     # A speed-up would magnify nginx's late expiry.
     return caches + (testbed.nginx(keys, rounds_expiry=True) if settings.has_peers else [])

@@ -52,8 +52,7 @@ class Proxy:
 def run(settings: Settings, report: Comparison) -> None:
     costs: dict[str, list[float]] = {}
     with ExitStack() as stack:
-        builds = [build for build in settings.builds if build.has_proxies()]
-        proxies = [start(settings, stack, build, size) for build in builds for size in SIZES]
+        proxies = [start(settings, stack, build, size) for build in settings.builds for size in SIZES]
         read(proxies, WARM_UP_SECONDS)
         before = [proxy.counters() for proxy in proxies]
         read(proxies, SECONDS)
