@@ -510,12 +510,12 @@ fn refresh_ahead(
     ];
     let problems = fields.problems;
     let place = fields.place_of("eager_refresh_threshold");
+    let has_threshold = fields.has("eager_refresh_threshold");
     let own_threshold = fields.number("eager_refresh_threshold", 0.0..=1.0);
     let refresh = fields.choice("refresh", &choices);
     let is_said = refresh.is_some() || own_threshold.is_some();
     // `by_rate` has no threshold, so it gives way to one unless it is explicit too.
-    let inherits_by_rate =
-        explicit.refreshes_by_rate && (explicit.refresh || own_threshold.is_none());
+    let inherits_by_rate = explicit.refreshes_by_rate && (explicit.refresh || !has_threshold);
     let (refresh, by_rate) = refresh.unwrap_or((default.refresh, inherits_by_rate));
     explicit.refreshes_by_rate = by_rate;
     let threshold = own_threshold.unwrap_or(default.eager_refresh_threshold);

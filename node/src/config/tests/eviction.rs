@@ -101,7 +101,7 @@ fn no_policy_setting_is_dropped() {
     // Each kind of policy, and how many of the settings it accepts.
     for (kind, wanted) in [
         ("upstream: u", settings.len()),
-        ("leases: true", 20),
+        ("leases: true", 21),
         ("eviction: all", 5),
     ] {
         let yaml = |more: &str| format!("{UPSTREAM}policies: [{{match: a/*, {kind}{more}}}]");

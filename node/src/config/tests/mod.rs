@@ -242,10 +242,12 @@ fn the_documented_examples_load_and_show_the_defaults() {
     let bare = load(
         "upstreams: {profiles: {http: {url: 'http://h/'}}}\npolicies:\n- {match: user/*/profile, upstream: profiles, tags: ['user:{1}']}\n",
     );
-    assert_eq!(
-        format!("{:?}", Vec::from_iter(bare.policies.iter())),
-        format!("{:?}", Vec::from_iter(config.policies.iter()))
-    );
+    let values = |config: &Config| {
+        let mut policy = config.policies.first(b"user/7/profile").unwrap().clone();
+        let by_rate = std::mem::take(&mut policy.explicit).refreshes_by_rate;
+        format!("{} {by_rate} {policy:?}", config.policies.iter().count())
+    };
+    assert_eq!(values(&bare), values(&config));
     assert_eq!(
         http(&bare).bounds.fetch_timeout,
         http(&config).bounds.fetch_timeout

@@ -308,10 +308,8 @@ impl Handback<'_> {
             return Some(());
         }
         let op = invalidate_if(key, Condition::UnchangedSince(revision));
-        let is_applied = match write(replica, op).await? {
-            outcome::Result::Txn(txn) => txn.succeeded,
-            other => matches!(other, outcome::Result::Done(_)),
-        };
+        let written = write(replica, op).await?;
+        let is_applied = matches!(written, outcome::Result::Txn(txn) if txn.succeeded);
         // The keys of a scan may have no readers, and wait for their next one.
         if is_applied && seen.is_some() {
             self.reads.refresh_on_leader(key);

@@ -284,7 +284,7 @@ async fn a_failed_miss_is_not_tried_again_within_error_ttl() {
 async fn failed_refresh_keeps_value_until_next_success() {
     let (origin, node) = Node::alone(policy()).await;
     node.write(set("a", "good")).await;
-    origin.answers(404);
+    origin.answers(401);
     node.advance(Duration::from_secs(50)).await;
     node.refresher.note_read(&key("a"), true);
     node.applied(|node| node.view(&key("a")).unwrap().failure().is_some())
@@ -293,7 +293,7 @@ async fn failed_refresh_keeps_value_until_next_success() {
     let failure = view.failure().unwrap();
     assert_eq!(view.value().unwrap(), "good");
     assert_eq!(failure.class(), FailureClass::Status);
-    assert_eq!((failure.status, failure.count), (404, 1));
+    assert_eq!((failure.status, failure.count), (401, 1));
     assert!(node.should_not_wait(&key("a"), &view));
     let outcome = node.fetch(&key("a"), PATIENCE).await;
     assert!(matches!(outcome, FetchOutcome::Failed(_)));
