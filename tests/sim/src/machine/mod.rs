@@ -56,7 +56,6 @@ struct Hardware {
     lost_power: Cell<bool>,
     has_small_buffers: Cell<bool>,
     refuses_first_shard: Cell<bool>,
-    has_beats: Cell<bool>,
     /// The peers' calls, by method.
     calls: RefCell<BTreeMap<&'static str, usize>>,
     publish_hooks: RefCell<Vec<Rc<dyn Fn()>>>,
@@ -74,7 +73,6 @@ impl Machine {
             lost_power: Cell::new(false),
             has_small_buffers: Cell::new(false),
             refuses_first_shard: Cell::new(false),
-            has_beats: Cell::new(true),
             calls: RefCell::default(),
             publish_hooks: RefCell::default(),
         }))
@@ -149,11 +147,6 @@ impl Machine {
         self.0.refuses_first_shard.get()
     }
 
-    /// Makes the node refuse new streams of Beats, as an earlier release does.
-    pub(crate) fn disable_beats(&self) {
-        self.0.has_beats.set(false);
-    }
-
     /// Returns how often peers have called `Append`, `Beat` or `InstallSnapshot`.
     pub(crate) fn calls(&self, method: &str) -> usize {
         self.0.calls.borrow().get(method).copied().unwrap_or(0)
@@ -218,9 +211,8 @@ impl Host for Hardware {
         self.refuses_first_shard.get()
     }
 
-    fn accepts_call(&self, method: &'static str) -> bool {
+    fn count_call(&self, method: &'static str) {
         *self.calls.borrow_mut().entry(method).or_default() += 1;
-        method != "Beat" || self.has_beats.get()
     }
 
     fn key_published(&self) {

@@ -55,7 +55,7 @@ impl Machine {
             all.text("the simulation", path, text)
         });
         let mut config = Config::load(Some(&file), iter::empty(), &overrides)?;
-        config.set_memory_limit(config.memory_limit().or(Some(MEMORY_LIMIT)));
+        config.memory.limit = config.memory.limit.or(Some(MEMORY_LIMIT));
         for (name, source) in sources {
             let upstream = config.upstreams.iter_mut().find(|it| it.name == *name);
             let upstream = upstream.with_context(|| format!("no upstream is named `{name}`"))?;

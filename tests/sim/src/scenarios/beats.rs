@@ -1,4 +1,4 @@
-//! Beats replace the heartbeats of single shards, except for a peer of an earlier release.
+//! Beats replace the heartbeats of single shards.
 
 use std::time::Duration;
 
@@ -7,9 +7,7 @@ use holdfast_proto::v1::Consistency;
 use tokio::time::sleep;
 
 use super::{
-    NODES, all_but,
-    clocks::restart_all,
-    leader, ms,
+    NODES, all_but, leader, ms,
     placement::write_each_shard,
     requests::{answer, get, get_request, succeeded},
     script,
@@ -43,21 +41,6 @@ pub(super) fn idle_shards(setup: &mut Setup, world: World) -> Script {
         }
         Ok(())
     })
-}
-
-pub(super) async fn peers_without_beats(world: World) -> anyhow::Result<()> {
-    for node in NODES {
-        world.machine(node).disable_beats();
-    }
-    let before = calls(world, "Beat");
-    restart_all(world).await;
-    let heartbeats = heartbeats_while_current(world).await?;
-    let attempts = calls(world, "Beat") - before;
-    ensure!(
-        heartbeats > 80 && (1..40).contains(&attempts),
-        "{heartbeats} heartbeats and {attempts} attempts to send Beats"
-    );
-    Ok(())
 }
 
 async fn becomes_quiet(world: World) -> anyhow::Result<()> {

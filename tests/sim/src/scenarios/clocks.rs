@@ -290,7 +290,7 @@ pub(super) async fn ahead_of_clock_ms(world: World, node: NodeId) -> anyhow::Res
     succeeded(ahead.await)
 }
 
-pub(super) async fn restart_all(world: World) {
+async fn restart_all(world: World) {
     for node in NODES {
         world.stop(node).await;
     }

@@ -6,7 +6,7 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::{FutureExt as _, future::join};
 use holdfast_proto::{
-    SlotRule,
+    SlotRule, feature_level,
     v1::{self, txn_op::Op},
 };
 use holdfast_raft::Replica;
@@ -41,7 +41,7 @@ pub(super) fn atomic_read_while_joining(setup: &mut Setup, world: World) -> Scri
                 .replicas
                 .held()
                 .iter()
-                .any(|replica| !replica.can_txn());
+                .any(|replica| replica.feature_level() < feature_level::FLOOR);
             let first = node.replicas.replica(0);
             if is_partly_joined && first.is_some_and(|first| !first.must_catch_up()) {
                 count.set(count.get() + 1);

@@ -82,7 +82,6 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     sole_voter_leads_at_once_after_a_stall => write_pause::sole_voter_restarts(),
     transfer_to_a_dead_voter_ends_in_an_election => failover::transfer_to_a_dead_voter(),
     idle_shards_need_no_heartbeats => beats::idle_shards(),
-    peers_without_beats_get_heartbeats => beats::peers_without_beats().await,
     idle_shard_ticks_rarely_and_keeps_time => ticks::idle_shard(),
     leadership_leaves_a_broken_link => links::leader_loses_a_follower(LinkFault::Hangs).await,
     balancing_avoids_a_broken_link => links::voter_returns_without_a_link(LinkFault::Hangs),

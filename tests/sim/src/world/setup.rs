@@ -100,9 +100,9 @@ impl Setup {
         let mut config = machine.config(&nest(settings.collect()), &Vec::from_iter(sources))?;
         if let Some(bytes) = self.plan.memory_bytes {
             config.memory.max_bytes = Some(bytes);
-            config.set_memory_limit(Some(
+            config.memory.limit = Some(
                 bytes + holdfast_raft::MemoryBudget::OVERHEAD_MIN as u64,
-            ));
+            );
         }
         Ok(config)
     }

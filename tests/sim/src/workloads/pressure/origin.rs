@@ -10,7 +10,7 @@ use futures::{
     stream::BoxStream,
 };
 use holdfast_node::upstream::{
-    CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, Value,
+    CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent, Value,
 };
 use holdfast_proto::{Key, v1::FailureClass};
 use parking_lot::Mutex;
@@ -148,16 +148,17 @@ impl Source for Origin {
             };
             Ok(Fetched {
                 content: Content::Value(value),
+                http_directives: None,
                 said: CacheDirectives::default(),
                 validators: None,
             })
         })
     }
 
-    fn changes(&self) -> Option<BoxStream<'static, Key>> {
+    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         let (listener, changes) = unbounded();
         self.state.lock().listeners.as_mut()?.push(listener);
-        Some(changes.boxed())
+        Some(changes.map(UpstreamEvent::Changed).boxed())
     }
 }
 

@@ -1,7 +1,4 @@
 //! An upstream fails for a while, for all its keys or for those under one prefix.
-//!
-//! Without `version: 2`, the guarantees hold only for a whole outage of an upstream that is usually faster
-//! than `soft_timeout`.
 
 use std::{cell::RefCell, collections::BTreeSet, ops::Range, time::Duration};
 
@@ -38,7 +35,6 @@ pub(super) struct Outage {
 
 #[derive(Debug, Clone)]
 struct Traits {
-    version: u32,
     prefix: &'static str,
     breakage: Breakage,
     period: Range<Duration>,
@@ -47,14 +43,13 @@ struct Traits {
 impl Outage {
     pub(super) fn declare(setup: &mut Setup, world: World) -> Self {
         let start = world.millis(4_000..7_000);
-        let (version, prefix, latency) = world.pick(&[
-            (1, "outage/", ms(60)),
-            (2, "outage/", ms(300)),
-            (2, PREFIXES[0], ms(20)),
-            (2, PREFIXES[0], ms(300)),
+        let (prefix, latency) = world.pick(&[
+            ("outage/", ms(60)),
+            ("outage/", ms(300)),
+            (PREFIXES[0], ms(20)),
+            (PREFIXES[0], ms(300)),
         ]);
         let traits = Traits {
-            version,
             prefix,
             breakage: world.pick(&[
                 Breakage::Refuses,
@@ -70,7 +65,6 @@ impl Outage {
     /// Declares a long hang of the keys under one prefix.
     pub(super) fn partial_hang(setup: &mut Setup, world: World) -> Self {
         let traits = Traits {
-            version: 2,
             prefix: PREFIXES[0],
             breakage: Breakage::Hangs,
             period: ms(7_000)..ms(20_000),
@@ -79,9 +73,6 @@ impl Outage {
     }
 
     fn with(setup: &mut Setup, world: World, traits: Traits, latency: Duration) -> Self {
-        if traits.version > 1 {
-            setup.set("version", traits.version.to_string());
-        }
         let origin = Origin::new(world, latency);
         world.trace(format_args!(
             "outage takes {:?}: {traits:?}",
@@ -170,7 +161,7 @@ impl Outage {
         self.world.count("outage.served");
         ensure!(read.result.is_ok(), "a stored value was not served: {read}");
         let is_hung = self.traits.breakage == Breakage::Hangs;
-        if !is_hung || self.traits.version == 1 || self.follows_timeouts(read, reads) {
+        if !is_hung || self.follows_timeouts(read, reads) {
             self.world.count("outage.did_not_wait");
             let is_during_hang = is_hung && self.traits.period.contains(&read.start);
             let counter = "outage.did_not_wait_for_a_hang";

@@ -68,6 +68,8 @@ pub(super) struct Endpoint {
     pub(super) has_slow_body: bool,
     /// Whether its successful responses are too large to store.
     pub(super) has_large_body: bool,
+    /// Whether each response is a ticket that the origin has made for its request.
+    pub(super) issues_tickets: bool,
     /// The mean time between changes of one resource that bypass the proxy.
     pub(super) change_interval: Duration,
     /// The state that such a change may give a resource.
@@ -138,6 +140,9 @@ impl Api {
             api.add_endpoint(world, name, style);
         }
         if world.chance(0.5) {
+            api.add_tickets(world);
+        }
+        if world.chance(0.5) {
             api.add_endpoint(world, "graphql", world.pick(&[Graphql, PersistedGraphql]));
         }
         api
@@ -159,6 +164,7 @@ impl Api {
             validation: Validation::Etag,
             has_slow_body: false,
             has_large_body: false,
+            issues_tickets: false,
             change_interval: Duration::from_secs(4),
             fate: Fate::Present,
         };
@@ -203,7 +209,6 @@ impl Api {
         }
         setup.set("proxies.api.allow_writes", "true");
         setup.set("proxies.api.graphql", "['/graphql']");
-        setup.set("version", "2");
         // With a list, requests that differ in other headers share a key.
         if world.chance(0.3) {
             let list = if self.sends_vary { "[]" } else { "[x-tenant]" };
@@ -216,7 +221,11 @@ impl Api {
             setup.set("policy_defaults.refresh", refresh);
         }
         let lifetimes: &[&str] = if self.has_default_ttl() {
-            &["proxies.api.default_ttl"]
+            if self.ttl.is_zero() {
+                &[]
+            } else {
+                &["proxies.api.default_ttl"]
+            }
         } else {
             &["policy_defaults.ttl", "policy_defaults.negative_ttl"]
         };
@@ -227,7 +236,6 @@ impl Api {
             "policy_defaults.max_value_bytes",
             format!("{VALUE_BYTES_MAX}B"),
         );
-        // The default window of a response without a lifetime would outlast the run.
         let windowed = self
             .endpoints
             .iter()
@@ -238,6 +246,28 @@ impl Api {
                 "{{match: 'api/{name}*', stale_while_revalidate: {seconds}s}}"
             ));
         }
+    }
+
+    /// Adds a single resource whose response differs for every request, and may not be reused.
+    fn add_tickets(&mut self, world: World) {
+        let states_nothing = self.ttl.is_zero() && world.chance(0.7);
+        self.endpoints.push(Endpoint {
+            name: "tickets",
+            style: Style::Items,
+            ids: 1,
+            cache_control: (!states_nothing).then(|| world.pick(&["no-cache", "max-age=0"])),
+            errors_have_lifetime: false,
+            lifetime: Duration::ZERO,
+            stale_window: Duration::ZERO,
+            sets_window: false,
+            latency: Duration::from_millis(world.pick(&[20, 300, 900])),
+            validation: Validation::None,
+            has_slow_body: world.chance(0.15),
+            has_large_body: false,
+            issues_tickets: true,
+            change_interval: Duration::from_secs(10),
+            fate: Fate::Present,
+        });
     }
 
     fn add_endpoint(&mut self, world: World, name: &'static str, style: Style) {
@@ -277,6 +307,7 @@ impl Api {
             validation: world.pick(&[None, None, Etag, Etag, Bare304, Html304]),
             has_slow_body: world.chance(0.15),
             has_large_body: !style.is_graphql() && world.chance(0.08),
+            issues_tickets: false,
             change_interval: Duration::from_secs(world.pick(&[1, 4, 10])),
             fate,
         });

@@ -155,7 +155,13 @@ impl Client {
                 if world.chance(0.08) {
                     self.write(endpoint, id).await;
                 }
-                self.read(endpoint, id, world.pick(&[0, 0, 1, 2])).await;
+                let view = world.pick(&[0, 0, 1, 2]);
+                let at_once = if endpoints[endpoint].issues_tickets {
+                    world.pick(&[1, 1, 8])
+                } else {
+                    1
+                };
+                join_all((0..at_once).map(|_| self.read(endpoint, id, view))).await;
             }
             Habit::RunsJob | Habit::SendsBadRequests => {
                 for (index, endpoint) in endpoints.iter().enumerate() {

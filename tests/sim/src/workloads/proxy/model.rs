@@ -13,6 +13,8 @@ use super::{
 pub(super) const PAGE_TOKEN: &str = "x-continuation-token";
 /// Identifies one request of a client.
 pub(super) const REQUEST_ID: &str = "x-request-id";
+/// Repeats the ID of the request for which a ticket was made.
+pub(super) const TICKET: &str = "x-ticket";
 /// The only range of bytes that clients ask for.
 pub(super) const BYTE_RANGE: &str = "bytes=0-15";
 /// Repeats the label of the body, for the responses that lack it.

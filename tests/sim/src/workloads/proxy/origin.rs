@@ -14,7 +14,7 @@ use super::{
     ORIGIN, PORT,
     api::{Api, Fate, Validation},
     faults::{Failure, Outage},
-    model::{PAGE_TOKEN, Resource, Route, narrow},
+    model::{PAGE_TOKEN, REQUEST_ID, Resource, Route, TICKET, narrow},
     wire::Message,
 };
 use crate::{machine::Machine, world::World};
@@ -169,6 +169,10 @@ impl Origin {
         let mut response = self.api.answer(request, version, fate);
         if !route.is_write {
             response = self.with_cache_headers(request, response, version);
+        }
+        if self.api.endpoints[route.resource.endpoint].issues_tickets {
+            let ticket = request.header(REQUEST_ID).unwrap_or("refresh");
+            response = response.with(TICKET, ticket);
         }
         if self.api.sets_cookie && request.header("cookie").is_none() {
             response = response.with("set-cookie", format!("backend={}", world.index(2)));

@@ -144,6 +144,7 @@ impl Origin {
         };
         let fetched = Fetched {
             content,
+            http_directives: None,
             said: CacheDirectives {
                 no_store: behaviour.allows_no_store && world.chance(behaviour.irregular),
                 ..CacheDirectives::default()

@@ -39,7 +39,7 @@ pub(super) const PROFILES: [Profile; 5] = [
         stale_if_error: FOREVER,
         refresh: Refresh::Always,
         quota: None,
-        settings: "eviction: never",
+        settings: "eviction: never, on_not_found: keep_old",
         changes: 0.3,
     },
     Profile {
@@ -49,7 +49,7 @@ pub(super) const PROFILES: [Profile; 5] = [
         stale_if_error: FOREVER,
         refresh: Refresh::OnAccess,
         quota: None,
-        settings: "eviction: never, eager_refresh_threshold: 0",
+        settings: "eviction: never, on_not_found: keep_old, eager_refresh_threshold: 0",
         changes: 1.0,
     },
     Profile {
@@ -110,6 +110,11 @@ impl Profile {
     /// Returns whether a key keeps a value once it has one. Clients do not delete such keys.
     pub(super) fn retains_values(&self) -> bool {
         self.stale_if_error == FOREVER
+    }
+
+    /// Returns whether a "not found" first leaves the value as a fallback for outages, as it does by default.
+    pub(super) fn demotes_denied_values(&self) -> bool {
+        !self.settings.contains("on_not_found")
     }
 
     pub(super) fn policy(&self) -> String {

@@ -9,6 +9,7 @@ use crate::{
         api::{Fate, HARD_TIMEOUT},
         clients::Exchange,
         faults::{Outage, Scope},
+        model::TICKET,
     },
     world::FaultKind,
 };
@@ -64,6 +65,20 @@ impl Checker<'_> {
             && let Verdict::Foreign(part) = verdict
         {
             self.violation("no_foreign_answer", part, exchange);
+        }
+    }
+
+    /// Requires that a ticket reaches only the caller for which it was made, unless it is marked as stale. The
+    /// other checks decide when a stale response may be served.
+    pub(super) fn check_ticket(&self, &Judged { exchange, .. }: &Judged<'_>) {
+        let response = exchange.response.as_ref().ok();
+        if let Some(ticket) = response.and_then(|response| response.header(TICKET))
+            && !exchange.has_cache_status("STALE")
+            && self.applies("tickets", &[])
+            && ticket != exchange.id.to_string()
+        {
+            let details = format_args!("{exchange}, with the ticket of #{ticket}");
+            self.violation("no_foreign_answer", "ticket", details);
         }
     }
 

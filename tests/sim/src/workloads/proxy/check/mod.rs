@@ -24,6 +24,7 @@ pub(super) const MINIMUMS: &[(&str, u64)] = &[
     ("proxy_successes.checked.leader_change", 200),
     ("proxy_successes.checked.slow_read", 200),
     ("proxy_answers.checked", 6000),
+    ("proxy_tickets.checked", 200),
     ("proxy_ages.checked", 2000),
     ("proxy_own_writes.checked", 900),
     ("proxy_orders.checked", 1500),
@@ -112,6 +113,7 @@ pub(super) fn run(world: World, origin: &Origin, history: &[Exchange], is_direct
     for judged in &checker.history {
         checker.check_success(judged);
         checker.check_identity(judged);
+        checker.check_ticket(judged);
         checker.check_age(judged);
         checker.check_own_write(judged);
         checker.check_order(judged);

@@ -6,7 +6,7 @@ use holdfast_proto::v1::{Answer, State};
 
 use super::{Checker, Producer, is_unstored};
 use crate::workloads::upstream::{
-    history::{Change, Fetch, Read, ReadMode, Role},
+    history::{Change, Fetch, Read, ReadMode, Response, Role},
     profiles::{MIN_REFRESH_INTERVAL, TTL_JITTER},
 };
 
@@ -75,10 +75,12 @@ impl Checker<'_> {
             return Ok(());
         }
         let ttl_ms = answer.ttl_ms.ok_or("the value never becomes stale")?;
-        if is_handed_back {
-            // It is stale from its commit on, which may be ahead of a follower's time.
+        let is_demoted =
+            answer.state() == State::StaleOnError && self.is_denied_before(read, producer);
+        if is_handed_back || is_demoted {
+            // It is stale from that commit on, which may be ahead of a follower's time.
             if Duration::from_millis(ttl_ms.max(0).unsigned_abs()) > tolerance.clock {
-                return Err("a value from failover mode is stored as fresh".to_owned());
+                return Err("a handed back or demoted value is stored as fresh".to_owned());
             }
             let window = self
                 .profile
@@ -123,6 +125,17 @@ impl Checker<'_> {
             return Err("the state contradicts the time to live".to_owned());
         }
         Ok(())
+    }
+
+    /// Returns whether a "not found" has followed the producer, and may have ended its value's stale window.
+    fn is_denied_before(&self, read: &Read, producer: Producer<'_>) -> bool {
+        let denies = |fetch: &Fetch| {
+            fetch.response == Response::NotFound
+                && fetch
+                    .end
+                    .is_some_and(|end| (producer.start..=read.end).contains(&end))
+        };
+        self.profile.demotes_denied_values() && self.history.fetches.iter().any(denies)
     }
 
     /// After a slow fetch or commit, a value stays fresh until it may be refreshed.
