@@ -9,6 +9,8 @@
 
 pub mod codec;
 pub mod database;
+#[doc(hidden)]
+pub mod feature_level;
 #[cfg(any(test, fuzzing, feature = "test-support"))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -32,7 +34,6 @@ pub mod verdict;
 pub mod version;
 
 mod call_ledger;
-mod feature;
 mod generated;
 mod key;
 mod leaders;
@@ -46,8 +47,6 @@ mod token;
 mod upstream_state;
 mod value_patch;
 
-#[doc(hidden)]
-pub use feature::Feature;
 pub use generated::holdfast::{peer::v1 as peer, v1};
 pub use key::{InvalidKey, Key};
 pub use leaders::ShardLeaders;

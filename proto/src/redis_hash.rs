@@ -7,8 +7,6 @@ use std::{collections::HashSet, iter};
 
 /// The content type of every hash, and of no other entry.
 pub const CONTENT_TYPE: &str = "application/vnd.holdfast.hash";
-/// The first feature level with hashes.
-pub const SINCE_LEVEL: u32 = crate::Feature::RedisHashes.level();
 
 /// The name and the value of a field.
 pub type Field<'a> = (&'a [u8], &'a [u8]);

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::{Feature, database, peer};
+use crate::{database, peer};
 
 /// The number of slots under the rules that hash with XXH3. It never changes, so moving a shard never
 /// rehashes a key.
@@ -73,15 +73,6 @@ impl SlotRule {
 
     pub fn uses_hash_tags(self) -> bool {
         self != Self::WholeKey
-    }
-
-    /// Returns the feature level that a node needs to join a cluster with this rule. Support for hash
-    /// tags alone is negotiated with a flag.
-    pub fn required_level(self) -> u32 {
-        match self {
-            Self::WholeKey | Self::HashTags => 0,
-            Self::Redis => Feature::RedisSlots.level(),
-        }
     }
 
     /// Checks that a cluster with this rule can have `shards` shards.

@@ -26,7 +26,6 @@
 
 mod backup;
 mod cluster;
-mod compat;
 mod consensus;
 mod error;
 mod replica;
@@ -36,7 +35,6 @@ mod route;
 mod tests;
 mod transport;
 
-#[doc(hidden)]
 pub use backup::ClusterShape;
 pub use backup::{
     BackupServer, FoundError, Founded, FoundedShard, ImagePart, Lineage, Recovered, Recovery,
@@ -49,8 +47,6 @@ pub use cluster::{
     membership_server::MembershipServer,
     replica_server::ReplicaServer,
 };
-#[doc(hidden)]
-pub use compat::*;
 pub use consensus::{leadership::Leader, log::LogKept, proposer::queue::Outcomes};
 pub use error::{ChangeError, ReadError, ReadManyError, WriteError};
 use holdfast_runtime as runtime;
@@ -59,20 +55,17 @@ pub use replica::{
     Inspected, ReadPosition, ReadRequirement, Replica,
     evict::{EntryInfo, EntryPage},
 };
-#[doc(hidden)]
 pub use replicas::harness;
 pub use replicas::{OpenError, Replicas};
 pub use route::{HeldReplicas, Route, Routed};
 #[cfg(holdfast_sim)]
 pub use runtime::sim;
-#[doc(hidden)]
 pub use runtime::stripe;
 pub use runtime::{
     clock::{Clock, Deadline},
     events::Events,
     task,
 };
-#[doc(hidden)]
 pub use state::HotPaths;
 pub use state::{
     Applied, BarrierCount, Change, ChangeKind, Compacted, FeedPosition, InMemory, KeyChange,
@@ -81,14 +74,11 @@ pub use state::{
     usage::{KeyCount, Quotas, Usage},
 };
 #[cfg(all(fuzzing, not(feature = "rocksdb")))]
-#[doc(hidden)]
 pub use storage::rocks::wal::fuzz;
-#[doc(hidden)]
 pub use storage::space::DISK_SHARE_PERCENT;
 pub use storage::{
     Budget, DiskCapacity, Engine, Family, MemoryBudget, StateBatch, StateStore, Stores,
 };
-#[doc(hidden)]
 pub use transport::feature_limit::MaxFeatureLevel;
 pub use transport::multiplex::{CallBatch, PeerStream, StreamCall};
 pub use transport::{CallError, Encrypted, Identity, PeerLinks, PeerView, Peers};

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_node::dev::distance::carry;
+use holdfast_node::distance::carry;
 use holdfast_raft::{Clock, task};
 use parking_lot::Mutex;
 use tokio::{

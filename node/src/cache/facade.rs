@@ -83,16 +83,14 @@ impl Cache {
             let loader = EntryLoader::new(&router, &rules, &relay);
             let pauses = WritePauses::new(&router);
             let purges = Purges::new(&router, &tokens, &refresher, &Propagation::new(&router));
-            let writes = WritePath::new(
-                &router, &tokens, &rules, &refresher, &pauses, &loader, &purges,
-            );
+            let writes = WritePath::new(&router, &tokens, &rules, &refresher, &pauses, &purges);
             let leases = Leases::new(
                 &router, &tokens, &rules, &gate, &evaluator, &relay, &writes, &metrics,
             );
             let hits = HitReader::new(&router, &rules, &refresher);
             let unheld = UnheldReads::new(&router, &rules, &refresher, &gate, &evaluator);
             let shared = SharedCalls::new(&router, &relay, &metrics);
-            let remote = RemoteReads::new(&router, &refresher, &relay, &shared, &unheld, &metrics);
+            let remote = RemoteReads::new(&router, &relay, &shared, &unheld, &metrics);
             let reads = ReadPath::new(
                 &router, &tokens, &rules, &refresher, &gate, &evaluator, &hits, &remote, &leases,
             );

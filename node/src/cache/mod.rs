@@ -49,7 +49,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_proto::{Key, reason, v1};
-use holdfast_raft::{Deadline, Replica, Route};
 
 use crate::{error::Error, request::Answered};
 
@@ -68,10 +67,6 @@ pub(crate) use self::{
     },
 };
 
-/// How long a newly bootstrapped cluster may take to learn its members' feature level.
-const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
-const FEATURE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
 /// Operator settings for reads and writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Settings {
@@ -89,18 +84,6 @@ pub struct Acknowledged<T> {
 
 impl<T> Answered for Acknowledged<T> {}
 
-/// Polls `is_supported` for up to `FEATURE_LEVEL_TIMEOUT`, and returns whether it became true.
-async fn wait_for_feature(is_supported: impl Fn() -> bool, deadline: &Deadline) -> bool {
-    let wait_deadline = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
-    while !is_supported() {
-        if wait_deadline.has_passed() {
-            return false;
-        }
-        tokio::time::sleep(FEATURE_POLL_INTERVAL).await;
-    }
-    true
-}
-
 #[inline]
 fn checked_key(key: Bytes) -> Result<Key, Error> {
     Key::new(key).map_err(|invalid| Error::key("key", invalid))
@@ -109,13 +92,6 @@ fn checked_key(key: Bytes) -> Result<Key, Error> {
 fn not_caught_up() -> Error {
     let message = "this replica has not caught up with its leader; retry on another node";
     Error::new(reason::NOT_READY, message)
-}
-
-/// Returns whether a shard has a feature that predates placement. Only a cluster with placement has
-/// shards without a local replica.
-#[inline]
-fn supports(route: &Route, has_feature: fn(&Replica) -> bool) -> bool {
-    route.local().is_none_or(|replica| has_feature(&replica))
 }
 
 fn with_leaderless(error: Error, leaderless: Option<Duration>) -> Error {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    Feature, SlotRule,
+    feature_level::FLOOR,
     input::{expand_home, strip_bom},
 };
 use holdfast_raft::MaxFeatureLevel;
@@ -16,7 +16,6 @@ use super::{
     layers::read_bounded,
     tree::Value,
 };
-use crate::policy::PlacementSettings;
 
 const KEY: &str = "max_feature_level";
 const FROM_FILE: SectionKeys = SectionKeys::new(&["file"]);
@@ -24,11 +23,7 @@ const FROM_FILE: SectionKeys = SectionKeys::new(&["file"]);
 const LEVEL_MAX: u32 = 9_999;
 
 /// Returns the limit, and the file that holds it if there is one.
-pub(super) fn max_feature_level(
-    fields: &mut Fields<'_>,
-    slot_rule: SlotRule,
-    placement: PlacementSettings,
-) -> (MaxFeatureLevel, Option<PathBuf>) {
+pub(super) fn max_feature_level(fields: &mut Fields<'_>) -> (MaxFeatureLevel, Option<PathBuf>) {
     let Some(tree) = fields.take(KEY) else {
         return (MaxFeatureLevel::Unlimited, None);
     };
@@ -45,9 +40,8 @@ pub(super) fn max_feature_level(
             path.as_deref()
                 .map_or_else(|| Err("needs `file`".to_owned()), read_level)
         }
-        _ => Err("must be a feature level, such as 18, or `{file: path}`".to_owned()),
+        _ => Err("must be a feature level, such as 20, or `{file: path}`".to_owned()),
     };
-    let limit = limit.and_then(|limit| check_needs(limit, slot_rule, placement));
     let limit = limit.map_err(|predicate| fields.report(&place, KEY, &predicate));
     (limit.unwrap_or_default(), path)
 }
@@ -55,9 +49,12 @@ pub(super) fn max_feature_level(
 fn parse_level(text: &str) -> Result<MaxFeatureLevel, String> {
     match text.trim().parse() {
         _ if text.trim() == "none" => Ok(MaxFeatureLevel::Unlimited),
-        Ok(level @ 1..=LEVEL_MAX) => Ok(MaxFeatureLevel::Level(level)),
+        Ok(level @ FLOOR..=LEVEL_MAX) => Ok(MaxFeatureLevel::Level(level)),
+        Ok(level @ 1..FLOOR) => Err(format!(
+            "is {level}, but this release needs feature level {FLOOR}; remove the setting, which rules out a rollback to before 0.1.3, or stay on 0.1.4"
+        )),
         _ => Err(format!(
-            "must be a feature level from 1 to {LEVEL_MAX}, such as 18, or `none`"
+            "must be a feature level from {FLOOR} to {LEVEL_MAX}, or `none`"
         )),
     }
 }
@@ -78,23 +75,4 @@ fn read_level(path: &Path) -> Result<MaxFeatureLevel, String> {
         return Ok(MaxFeatureLevel::Present);
     }
     parse_level(&text).map_err(|predicate| format!("in `{shown}` {predicate}"))
-}
-
-/// Rejects a limit under which the configured cluster could not form.
-fn check_needs(
-    limit: MaxFeatureLevel,
-    slot_rule: SlotRule,
-    placement: PlacementSettings,
-) -> Result<MaxFeatureLevel, String> {
-    let (needed, setting) = if placement.replicas > 0 {
-        (Feature::Placement.level(), "cluster.replicas")
-    } else {
-        (slot_rule.required_level(), "cluster.slot_rule")
-    };
-    match limit {
-        MaxFeatureLevel::Level(level) if level < needed => Err(format!(
-            "is {level}, but `{setting}` needs at least {needed}"
-        )),
-        _ => Ok(limit),
-    }
 }

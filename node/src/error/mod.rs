@@ -232,13 +232,6 @@ impl Error {
         )
     }
 
-    pub fn old_members() -> Self {
-        Self::new(
-            reason::MEMBERSHIP,
-            "a cluster member runs a version that supports Delete and Invalidate only for single keys; upgrade every member first",
-        )
-    }
-
     pub fn deadline() -> Self {
         Self::new(reason::DEADLINE, "deadline exceeded")
     }

@@ -219,7 +219,7 @@ impl<'a> LimitEnforcer<'a> {
         let (rules, replicas) = (self.rules.clone(), &self.evictor.replicas);
         let (shards, mut led) = (replicas.data_shards(), replicas.serving().to_vec());
         led.retain(|replica| shards.contains(&replica.shard()));
-        led.retain(|replica| replica.leads().is_some() && replica.can_evict());
+        led.retain(|replica| replica.leads().is_some());
         let Some(first) = led.first() else {
             return;
         };

@@ -18,7 +18,7 @@ const CONNECTIONS_MIN: usize = 512;
 /// Returns the budgets of a node with this configuration on this machine.
 pub(crate) fn memory_budget(config: &Config) -> MemoryBudget {
     divide(
-        config.memory_limit().map(size),
+        config.memory.limit.map(size),
         config.memory.max_bytes.map(size),
         size(resources::memory_bytes()),
         config.cluster.shards,
@@ -28,7 +28,7 @@ pub(crate) fn memory_budget(config: &Config) -> MemoryBudget {
 /// Returns the size that the process should keep to while few requests are in flight.
 pub(crate) fn resident_target(config: &Config) -> usize {
     let limit = memory_budget(config).limit;
-    match (config.memory_limit(), config.memory.max_bytes) {
+    match (config.memory.limit, config.memory.max_bytes) {
         (None, Some(values)) => implied_limit(size(values)).min(limit),
         _ => limit,
     }
@@ -37,11 +37,9 @@ pub(crate) fn resident_target(config: &Config) -> usize {
 /// Returns the `limits` section. Unless it sets `max_connections`, that follows the memory limit.
 pub(crate) fn listener_limits(config: &Config) -> Limits {
     let mut limits = config.limits;
-    // A program that embeds the node may have changed the field itself.
-    let is_default = limits.max_connections == Limits::default().max_connections;
-    if is_default && !config.policies.node.sets_max_connections {
+    if !config.sets_max_connections {
         let limit = config
-            .memory_limit()
+            .memory.limit
             .unwrap_or_else(resources::memory_bytes);
         limits.max_connections = default_connections(size(limit), memory_budget(config).values);
     }

@@ -33,7 +33,7 @@ use tonic::service::Routes;
 use tower::Layer as _;
 use tracing::Span;
 
-pub(crate) use self::memory::{listener_limits, memory_budget, resident_target};
+pub(crate) use self::memory::{memory_budget, resident_target};
 use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
 use crate::{
@@ -232,11 +232,11 @@ impl Node {
         let opening = Replicas::open(options, stores, clock.clone(), metrics.clone());
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, engine, error))?;
-        replicas.configure_slot_rule(config.slot_rule());
-        let placement = config.placement();
+        replicas.configure_slot_rule(config.cluster.slot_rule);
+        let placement = config.placement;
         replicas.configure_placement(placement.replicas, placement.region_copies);
         replicas.set_move_rate(placement.move_rate);
-        replicas.set_max_feature_level(config.max_feature_level());
+        replicas.set_max_feature_level(config.max_feature_level);
         shared.tokens.connect(PeerTokens(Arc::downgrade(&replicas)));
 
         let rules = Rules::new(config.policies.clone(), upstreams)
@@ -319,7 +319,6 @@ impl Node {
     }
 
     /// Shuts down without transferring leadership, for when no other node will remain.
-    #[doc(hidden)]
     pub fn stop_without_transfer(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             self.mark_not_ready().await;
@@ -328,7 +327,6 @@ impl Node {
     }
 
     /// Runs the replicas' background tasks once, and then writes out the queued log lines. For tests.
-    #[doc(hidden)]
     pub async fn run_background_tasks(&self) -> io::Result<()> {
         self.parts.replicas.run_background_tasks().await?;
         if let Some(discovery) = &self.discovery {
@@ -517,7 +515,7 @@ impl NodeComponents {
         ))
         .add_service(grpc::placement_service(
             self.replicas.clone(),
-            config.placement().allows_memory_engine,
+            config.placement.allows_memory_engine,
         ))
         .add_service(grpc::upstream_service(self.cache.clone()))
         .add_service(grpc::advice_service(self.cache.clone()))
@@ -598,7 +596,7 @@ impl NodeComponents {
             self.replicas.clone(),
             self.readiness.clone(),
             config.advertised_resp(bound),
-            settings.redis_identity.master_names.clone(),
+            config.redis_identity.master_names.clone(),
             settings.redis.mode,
             settings.redis.max_staleness,
         )

@@ -56,10 +56,10 @@ impl Node {
             ConfigError::at(new.places.data_dir.clone(), reason)
         })?;
         disk::set_quota(&self.parts.replicas, disk_quota);
-        self.parts.replicas.set_move_rate(new.placement().move_rate);
+        self.parts.replicas.set_move_rate(new.placement.move_rate);
         self.parts
             .replicas
-            .set_max_feature_level(new.max_feature_level());
+            .set_max_feature_level(new.max_feature_level);
         let (expect, discover) = discovery_settings(&new);
         self.parts.replicas.set_discovery(expect, discover);
         new.access = Arc::new(new.access.after(&config.access));
@@ -101,10 +101,7 @@ impl NodeComponents {
         self.peer_links.encrypt(dialled);
         self.operations
             .set(config.access.clone(), config.logging, rules);
-        for warning in config.warnings() {
-            tracing::warn!("{warning}");
-        }
-        if config.max_feature_level() == MaxFeatureLevel::Present {
+        if config.max_feature_level == MaxFeatureLevel::Present {
             tracing::warn!(
                 "the file of `cluster.max_feature_level` is missing or empty, so the feature level cannot rise; write a level or `none` to it"
             );

@@ -77,8 +77,6 @@ impl Condition {
     }
 
     /// Formats a problem for `NodeStatus.problems`: the text, then the condition's name in brackets.
-    /// The text of a problem with an upstream, a policy or shards names them before its first `: `, for
-    /// command lines before release 0.1.3.
     pub fn report(self, text: impl Display) -> String {
         format!("{text} [{}]", self.name())
     }

@@ -5,7 +5,6 @@
 mod advice;
 mod condition;
 mod feature_level;
-mod legacy;
 mod problem;
 #[cfg(test)]
 mod tests;
@@ -193,11 +192,6 @@ pub fn long_outage_problem(voter: &str) -> NodeProblem {
     let minutes = VOTER_OUTAGE_MAX.as_secs() / 60;
     let text = format!("voter {voter} has not been ready for over {minutes} minutes");
     NodeProblem::of_condition(Condition::QuorumAtRisk, text).about(voter)
-}
-
-/// Returns the text of [`long_outage_problem`].
-pub fn long_outage(voter: &str) -> String {
-    long_outage_problem(voter).text
 }
 
 /// Returns whether the upstream's breaker is open or its calls fail. An upstream that is rarely

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, fmt::Display};
 
-use super::{Condition, Severity, legacy};
+use super::{Condition, Severity};
 use crate::v1::{
     NodeProblem, NodeStatus, ProblemEffect as Effect, ProblemKind as Kind, ProblemSeverity,
 };
@@ -70,11 +70,13 @@ impl NodeProblem {
         }
     }
 
-    /// Returns the problem with this text from `details`. A node before release 0.1.3 sends only the
-    /// text, which is then classified by its wording.
+    /// Returns the problem with this text from `details`, or else one of no particular kind.
     pub fn find<'d>(text: &str, details: impl IntoIterator<Item = &'d Self>) -> Cow<'d, Self> {
         let found = details.into_iter().find(|problem| problem.text == text);
-        found.map_or_else(|| Cow::Owned(legacy::classify(text)), Cow::Borrowed)
+        found.map_or_else(
+            || Cow::Owned(Self::new(Kind::Unspecified, text)),
+            Cow::Borrowed,
+        )
     }
 
     fn classified(condition: Condition, effect: Effect) -> Self {
@@ -128,7 +130,7 @@ impl NodeStatus {
         self.problem_details.push(problem);
     }
 
-    /// Returns the `problems` with their fields, also if an older node built the status.
+    /// Returns the `problems` with their fields.
     pub fn detailed_problems(&self) -> impl Iterator<Item = Cow<'_, NodeProblem>> {
         let texts = self.problems.iter();
         texts.map(|text| NodeProblem::find(text, &self.problem_details))

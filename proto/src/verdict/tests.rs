@@ -67,11 +67,11 @@ fn healthy_cluster_has_no_findings() {
 fn lost_quorum_is_critical_and_listed_first() {
     let mut status = status();
     for name in ["b", "c"] {
-        *node(&mut status, name) = NodeStatus {
-            healthy: false,
-            problems: vec!["it does not answer".into()],
-            ..node(&mut status, name).clone()
-        };
+        node(&mut status, name).healthy = false;
+        node(&mut status, name).add_problem(NodeProblem::new(
+            ProblemKind::Unreachable,
+            "it does not answer",
+        ));
     }
     status.leader.clear();
     status.per_shard[0].leader.clear();
@@ -98,12 +98,9 @@ fn lost_quorum_is_critical_and_listed_first() {
 #[test]
 fn member_replace_is_advised_only_with_a_quorum() {
     for problem in [
-        "it does not respond",
-        "it does not answer",
-        "its log of shard 0 lost acknowledged entries",
-        "its log of shard 0 lost entries that it had acknowledged",
+        unreachable(),
+        NodeProblem::new(ProblemKind::LostLog, "its log lost entries"),
     ] {
-        let problem = legacy::classify(problem);
         let without_quorum = advice(&problem, &status().nodes[1], false);
         assert!(!without_quorum.contains("replace"), "{without_quorum}");
         assert!(!without_quorum.contains("delete"), "{without_quorum}");
@@ -114,9 +111,11 @@ fn member_replace_is_advised_only_with_a_quorum() {
 
 #[test]
 fn memory_engine_gets_no_advice_that_needs_a_data_directory() {
-    let superseded = format!("{SUPERSEDED}2");
-    for problem in ["it does not respond", "it was removed", superseded.as_str()] {
-        let found = findings(&with_problems(&[problem, IN_MEMORY]), &[], 0);
+    let in_memory = NodeProblem::new(ProblemKind::InMemory, IN_MEMORY);
+    let removed = NodeProblem::new(ProblemKind::Removed, "it was removed");
+    let superseded = NodeProblem::new(ProblemKind::Superseded, format!("{SUPERSEDED}2"));
+    for problem in [unreachable(), removed, superseded] {
+        let found = findings(&with_problems(&[problem, in_memory.clone()]), &[], 0);
         assert_eq!(found.len(), 1, "{found:?}");
         let advice = &found[0].advice;
         assert!(advice.contains("restart"), "{advice}");
@@ -126,10 +125,10 @@ fn memory_engine_gets_no_advice_that_needs_a_data_directory() {
     let mut status = status();
     status.per_shard[0].leader.clear();
     for node in &mut status.nodes {
-        node.problems = vec![IN_MEMORY.to_owned()];
+        node.add_problem(in_memory.clone());
         if node.name != "a" {
             (node.healthy, node.version) = (false, String::new());
-            node.problems.push("it does not respond".to_owned());
+            node.add_problem(unreachable());
         }
     }
     let found = findings(&status, &[], 0);
@@ -239,6 +238,7 @@ fn unjoined_and_removed_nodes_are_distinguished() {
         nodes: vec![NodeStatus {
             name: "a".into(),
             problems: vec!["it was removed".into()],
+            problem_details: vec![NodeProblem::new(ProblemKind::Removed, "it was removed")],
             ..Default::default()
         }],
         ..Default::default()
@@ -308,6 +308,7 @@ fn superseded_node_is_one_critical_finding() {
         nodes: vec![NodeStatus {
             name: "a".into(),
             problems: vec![problem.clone()],
+            problem_details: vec![NodeProblem::new(ProblemKind::Superseded, &problem)],
             ..Default::default()
         }],
         ..Default::default()
@@ -321,7 +322,7 @@ fn superseded_node_is_one_critical_finding() {
 #[test]
 fn node_in_failover_mode_is_reported_and_counts_as_healthy() {
     let mut status = status();
-    node(&mut status, "b").problems = vec![IN_FAILOVER.to_owned()];
+    node(&mut status, "b").add_problem(NodeProblem::new(ProblemKind::Failover, IN_FAILOVER));
     let expected = format!("voter b: {IN_FAILOVER}");
     assert_eq!(
         problems(&findings(&status, &[], 0)),
@@ -330,12 +331,28 @@ fn node_in_failover_mode_is_reported_and_counts_as_healthy() {
     assert_eq!(healthy_voters(&status, &status.per_shard[0]), 3);
 }
 
+fn unreachable() -> NodeProblem {
+    NodeProblem::new(ProblemKind::Unreachable, "it does not respond")
+}
+
+fn disk_full() -> NodeProblem {
+    NodeProblem::new(ProblemKind::DiskFull, "its disk is full")
+}
+
+fn set_problems(node: &mut NodeStatus, problems: &[NodeProblem]) {
+    node.problems = problems
+        .iter()
+        .map(|problem| problem.text.clone())
+        .collect();
+    node.problem_details = problems.to_vec();
+}
+
 /// Returns the status with these problems on node `b`.
-fn with_problems(problems: &[&str]) -> StatusResponse {
+fn with_problems(problems: &[NodeProblem]) -> StatusResponse {
     let mut status = status();
     let node = node(&mut status, "b");
     node.healthy = false;
-    node.problems = problems.iter().map(|&text| text.to_owned()).collect();
+    set_problems(node, problems);
     status
 }
 
@@ -346,24 +363,26 @@ fn conditions(status: &StatusResponse, upstreams: &[Upstream]) -> Vec<Condition>
 
 #[test]
 fn every_condition_has_a_finding_with_its_own_advice() {
-    let named = advice::BY_CONDITION.iter().map(|row| row.0.report("text"));
-    let texts = [
-        IN_FAILOVER,
-        "it does not respond",
-        "its disk is full",
-        "its disk is slow",
-        "another successor runs at b:7401",
-        "its state of shard 0 has diverged from the majority",
-        "it is 2000 entries behind",
+    let named = advice::BY_CONDITION
+        .iter()
+        .map(|row| NodeProblem::of_condition(row.0, "text"));
+    let kinds = [
+        ProblemKind::Failover,
+        ProblemKind::Unreachable,
+        ProblemKind::DiskFull,
+        ProblemKind::DiskSlow,
+        ProblemKind::RivalSuccessor,
+        ProblemKind::Diverged,
+        ProblemKind::Behind,
     ];
-    let texts = named.chain(texts.map(str::to_owned));
-    let mut statuses: Vec<_> = texts.map(|text| with_problems(&[&text])).collect();
-    let mut learner = with_problems(&["its disk is full"]);
+    let all = named.chain(kinds.map(|kind| NodeProblem::new(kind, "text")));
+    let mut statuses: Vec<_> = all.map(|problem| with_problems(&[problem])).collect();
+    let mut learner = with_problems(&[disk_full()]);
     node(&mut learner, "b").role = Role::Learner.into();
     node(&mut learner, "c").policies_differ = true;
     learner.expect = 5;
-    let mut at_risk = with_problems(&["it does not respond"]);
-    node(&mut at_risk, "a").problems = vec![long_outage("b")];
+    let mut at_risk = with_problems(&[unreachable()]);
+    set_problems(node(&mut at_risk, "a"), &[long_outage_problem("b")]);
     statuses.extend([learner, at_risk, StatusResponse::default()]);
     statuses.push(moving_status("`d` does not respond"));
     let mut upstreams = [upstream("paused"), upstream("failing")];
@@ -380,18 +399,18 @@ fn every_condition_has_a_finding_with_its_own_advice() {
 
 #[test]
 fn restarting_voter_is_a_warning() {
-    let mut status = with_problems(&["it does not respond"]);
+    let mut status = with_problems(&[unreachable()]);
     assert_eq!(needed_voters(&status, &status.per_shard[0]), ["b"]);
     assert_eq!(conditions(&status, &[]), [Condition::NodeDown]);
     // The report of another voter's outage lasts until the next sample.
-    node(&mut status, "a").problems = vec![long_outage("c")];
+    set_problems(node(&mut status, "a"), &[long_outage_problem("c")]);
     assert_eq!(conditions(&status, &[]), [Condition::NodeDown]);
 }
 
 #[test]
 fn long_missing_voter_is_critical_only_without_a_spare() {
-    let mut status = with_problems(&["it does not respond"]);
-    node(&mut status, "a").problems = vec![long_outage("b")];
+    let mut status = with_problems(&[unreachable()]);
+    set_problems(node(&mut status, "a"), &[long_outage_problem("b")]);
     let expected = [Condition::QuorumAtRisk, Condition::NodeDown];
     assert_eq!(conditions(&status, &[]), expected);
     for name in ["d", "e"] {
@@ -427,7 +446,8 @@ fn voters_that_wait_for_their_disks_are_not_taken_for_lost() {
 fn full_disks_are_critical_but_no_lost_quorum() {
     let mut status = status();
     for node in &mut status.nodes {
-        (node.healthy, node.problems) = (false, vec!["its disk is full".to_owned()]);
+        node.healthy = false;
+        node.add_problem(disk_full());
     }
     assert_eq!(conditions(&status, &[]), [Condition::DiskFull; 3]);
     assert_eq!(reachable_voters(&status, &status.per_shard[0]), 3);
@@ -439,8 +459,14 @@ fn full_disks_are_critical_but_no_lost_quorum() {
 #[test]
 fn stuck_replica_is_reported_by_its_cause_alone() {
     let cause = "it cannot catch up with shard 0: the disk is full, and files were removed";
-    let stuck = Condition::ReplicaStuck.report(cause);
-    let status = with_problems(&[&stuck, "it has received no entries of shard 0 for 9 s"]);
+    let stuck = NodeProblem::of_condition(Condition::ReplicaStuck, cause);
+    let status = with_problems(&[
+        stuck,
+        NodeProblem::new(
+            ProblemKind::NotReceiving,
+            "it has received no entries of shard 0 for 9 s",
+        ),
+    ]);
     assert_eq!(
         problems(&findings(&status, &[], 0)),
         [(Severity::Warning, format!("voter b: {cause}").as_str())]
@@ -449,16 +475,21 @@ fn stuck_replica_is_reported_by_its_cause_alone() {
 
 #[test]
 fn advancing_join_is_no_finding() {
-    let stuck = Condition::ReplicaStuck.report("it cannot catch up with shard 0");
+    let stuck =
+        NodeProblem::of_condition(Condition::ReplicaStuck, "it cannot catch up with shard 0");
     let behind = [
-        "it has not caught up with shard 0 since it joined",
-        "it has received no entries of shard 0 for 9 s",
-        stuck.as_str(),
+        NodeProblem::new(ProblemKind::CatchingUp, "it has not caught up with shard 0"),
+        NodeProblem::new(
+            ProblemKind::NotReceiving,
+            "it has received no entries of shard 0 for 9 s",
+        ),
+        stuck,
     ];
     let mut status = with_problems(&behind);
     assert_eq!(conditions(&status, &[]).len(), 2);
 
-    node(&mut status, "b").problems.push(JOINING.to_owned());
+    let joining = NodeProblem::new(ProblemKind::Joining, JOINING);
+    node(&mut status, "b").add_problem(joining.clone());
     assert_eq!(findings(&status, &[], 0), []);
     assert_eq!(
         healthy_summary(&status, &[]),
@@ -470,7 +501,10 @@ fn advancing_join_is_no_finding() {
     node(&mut status, "b").learner_only = true;
     assert_eq!(conditions(&status, &[]), [Condition::VotersMissing]);
 
-    let slow = with_problems(&[JOINING, "its disk is slow"]);
+    let slow = with_problems(&[
+        joining,
+        NodeProblem::new(ProblemKind::DiskSlow, "its disk is slow"),
+    ]);
     assert_eq!(conditions(&slow, &[]), [Condition::SlowSync]);
 }
 
@@ -478,9 +512,12 @@ fn advancing_join_is_no_finding() {
 fn policy_that_all_nodes_report_is_one_finding() {
     let mut status = status();
     for node in &mut status.nodes {
-        let report = |policy| format!("policy {policy}: full at {}", node.name);
-        let reports = ["a/*", "b [x]"].map(|it| Condition::PolicyQuotaFull.report(report(it)));
-        node.problems = reports.to_vec();
+        for policy in ["a/*", "b [x]"] {
+            let text = format!("policy {policy}: full at {}", node.name);
+            node.add_problem(
+                NodeProblem::of_condition(Condition::PolicyQuotaFull, text).about(policy),
+            );
+        }
     }
     let expected = ["policy a/*: full at a", "policy b [x]: full at a"];
     let expected = expected.map(|problem| (Severity::Warning, problem));
@@ -500,7 +537,9 @@ fn old_replica_is_reported_only_while_there_is_a_leader() {
 fn short_runway_on_one_node_needs_a_cause_in_the_cluster() {
     let mut status = status();
     let runway = Condition::UpstreamRunwayEnds;
-    node(&mut status, "b").problems = vec![runway.report("upstream p: its values run out")];
+    node(&mut status, "b").add_problem(
+        NodeProblem::of_condition(runway, "upstream p: its values run out").about("p"),
+    );
     let is_reported = |status: &StatusResponse, change: fn(&mut Upstream)| {
         let mut upstreams = [upstream("p"), upstream("other")];
         change(&mut upstreams[0]);
@@ -543,7 +582,7 @@ fn placed_status() -> StatusResponse {
 fn silence(status: &mut StatusResponse, name: &str) {
     let silent = node(status, name);
     (silent.healthy, silent.version) = (false, String::new());
-    silent.problems = vec!["it does not respond".into()];
+    silent.add_problem(unreachable());
 }
 
 #[test]
@@ -607,7 +646,7 @@ fn lost_placed_shard_is_not_taken_for_an_election() {
 fn long_outage_names_the_placed_shard_at_risk() {
     let mut status = placed_status();
     silence(&mut status, "e");
-    node(&mut status, "a").problems.push(long_outage("e"));
+    node(&mut status, "a").add_problem(long_outage_problem("e"));
     assert_eq!(
         problems(&findings(&status, &[], LAG_MAX))[0],
         (Severity::Critical, "shard 2 is down to 2 of 3 voters")
@@ -653,7 +692,8 @@ fn shard_that_other_nodes_cannot_reach_is_critical_once() {
     let mut status = placed_status();
     for name in ["d", "e"] {
         let text = format!("shard 1 is unreachable: {name} reaches no holder");
-        node(&mut status, name).problems = vec![Condition::ShardUnreachable.report(text)];
+        node(&mut status, name)
+            .add_problem(NodeProblem::of_condition(Condition::ShardUnreachable, text).about("1"));
     }
     let problem = "shard 1 is unreachable: d reaches no holder";
     assert_eq!(
@@ -707,41 +747,6 @@ fn condition_of_a_later_release_keeps_its_severity() {
                 .iter()
                 .all(|finding| finding.problem == "voter b: something new")
         );
-    }
-}
-
-#[test]
-fn subjects_of_older_nodes_equal_those_in_fields() {
-    for (condition, text, subject) in [
-        (
-            Condition::UpstreamRunwayEnds,
-            "upstream api: its stale values are running out",
-            "api",
-        ),
-        (
-            Condition::PolicyQuotaFull,
-            "policy a/*: writes are refused at its max_bytes",
-            "a/*",
-        ),
-        (
-            Condition::ShardUnreachable,
-            "shard 3 is unreachable: b reaches no holder",
-            "3",
-        ),
-        (
-            Condition::ShardUnreachable,
-            "shards 1, 2 are unreachable: b reaches no holder",
-            "1, 2",
-        ),
-        (
-            Condition::QuorumAtRisk,
-            "voter b has not been ready for over 15 minutes",
-            "b",
-        ),
-        (Condition::ClockSkewed, "its clock: wrong", ""),
-    ] {
-        let problem = NodeProblem::of_condition(condition, text).about(subject);
-        assert_eq!(legacy::classify(&problem.text), problem);
     }
 }
 

@@ -70,7 +70,6 @@ impl Clock {
     }
 
     /// Returns a clock whose monotonic time moves only with [`advance`](Self::advance). For tests.
-    #[doc(hidden)]
     pub fn paused() -> Self {
         // The time since an instant in the future is zero.
         Self::starting_in(Duration::from_secs(86_400))
@@ -100,7 +99,6 @@ impl Clock {
     /// begin when the wall clock last jumped ahead of monotonic time. Such a jump is either a pause
     /// of the machine or a mere step, so an earlier instant has only a [bound](Self::age_at_most) on
     /// its age.
-    #[doc(hidden)]
     pub fn unpaused(&self) -> RangeInclusive<Duration> {
         let now = self.inner.system_monotonic();
         let ahead_ms = self.system_wall_ms().saturating_sub_unsigned(millis(now));
@@ -114,7 +112,6 @@ impl Clock {
 
     /// Returns the time since the monotonic instant `at`, counting as a pause every later jump that
     /// [`unpaused`](Self::unpaused) has noticed.
-    #[doc(hidden)]
     pub fn age_at_most(&self, at: Duration) -> Duration {
         let passed = self.monotonic().saturating_sub(at);
         passed.saturating_add(self.wall.jumps.total_after(at))
@@ -130,7 +127,6 @@ impl Clock {
     }
 
     /// Returns the deadline at a monotonic time.
-    #[doc(hidden)]
     pub fn deadline_at(&self, at: Duration) -> Deadline {
         let clock = self.inner.handle();
         Deadline { clock, at }

@@ -178,7 +178,6 @@ where
 }
 
 /// Runs blocking I/O with [`blocking`] and waits for it. A panic becomes an error.
-#[doc(hidden)]
 pub async fn blocking_io<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -62,7 +62,6 @@ pub enum Recovery {
 
 /// How a recovered cluster relates to the cluster that the node belonged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Lineage {
     /// It supersedes that cluster, whose nodes go out of service when they learn of it. If it finds
     /// that it was made from a copy of a node that still runs, it becomes a fork.
@@ -73,7 +72,6 @@ pub enum Lineage {
 
 /// The result of a recovery, and its effect on the other members. A fork has no effect on them.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct RecoveryReport {
     pub recovered: Recovered,
     /// The names of the learners, which rejoin by themselves.

@@ -42,7 +42,6 @@ const STATE_BYTES: u64 = 1 << 20;
 
 /// A stage of [`reshard`], for progress reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ReshardStep {
     Reading,
     Converting,
@@ -62,7 +61,6 @@ impl ReshardStep {
 
 /// The image that [`reshard`] wrote.
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct Resharded {
     pub slot_rule: SlotRule,
     /// Includes expired entries that were not swept yet.
@@ -72,7 +70,6 @@ pub struct Resharded {
 
 /// The reason [`reshard`] failed.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum ReshardError {
     #[error("a cluster has 1 to {max} shards, not {0}", max = Token::SHARDS_MAX)]
     ShardCount(u32),

@@ -122,14 +122,12 @@ impl<'a> Restore<'a> {
 
     /// Sets the configured cluster. Its placement applies to a [spread](Self::spread) restore, and to a
     /// partial one of an image that has none.
-    #[doc(hidden)]
     pub fn shape(self, shape: ClusterShape) -> Self {
         let shape = Some(shape).filter(|shape| shape.replicas > 0);
         Self { shape, ..self }
     }
 
     /// Calls `warn` before a restore after which the nodes will evict.
-    #[doc(hidden)]
     pub fn on_warning(self, warn: fn(&str)) -> Self {
         Self { warn, ..self }
     }
@@ -188,7 +186,6 @@ impl<'a> Restore<'a> {
     /// Converts any image to the configured [shape](Self::shape), and restores its shard 0. Unless the
     /// restore is partial, the node later loads the others. Replaces the directory `scratch`, whose path
     /// must be absolute, and returns the path of the converted image in it.
-    #[doc(hidden)]
     pub fn spread(
         self,
         image: impl Read,

@@ -3,7 +3,6 @@
 use holdfast_proto::{SlotRule, SlotTable, image, peer::ImageHeader};
 
 /// The settings of a new cluster, from its first node's configuration.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterShape {
     pub shards: u32,

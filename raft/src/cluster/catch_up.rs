@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use holdfast_proto::{Feature, ShardId};
+use holdfast_proto::ShardId;
 use parking_lot::Mutex;
 
 use crate::{consensus::snapshot::SnapshotError, replica::Replica};
@@ -62,7 +62,6 @@ struct Sample {
     applied_index: u64,
     /// `None` if the replica was not confirmed current since it started.
     lag: Option<Duration>,
-    is_lag_known: bool,
     has_unapplied_entries: bool,
     is_installing: bool,
     lease: Duration,
@@ -79,7 +78,6 @@ impl CatchUpTracker {
             leads: leader.is_some_and(|leader| leader.is_self),
             applied_index: replica.applied().index,
             lag: replica.lag(),
-            is_lag_known: replica.supports(Feature::LagProofs),
             has_unapplied_entries: replica.log_last_index() > replica.applied().index,
             is_installing: replica.is_installing(),
             lease: replica.pace().lease(),
@@ -195,9 +193,8 @@ impl CatchUp {
             return;
         }
         let lag = sample.lag.unwrap_or(Duration::MAX);
-        let needs_snapshot = self.snapshots_in_progress > 0 || self.snapshot_error.is_some();
         let is_current = sample.leads || lag <= CURRENT_WITHIN + sample.lease;
-        if is_current || !(sample.is_lag_known || needs_snapshot) {
+        if is_current {
             (self.behind_for, self.is_stuck) = (Duration::ZERO, false);
             (self.cause, self.snapshot_error) = (None, None);
             return;
@@ -233,7 +230,6 @@ mod tests {
     fn lagging(seconds: u64) -> Sample {
         Sample {
             lag: Some(Duration::from_secs(seconds)),
-            is_lag_known: true,
             ..Sample::default()
         }
     }
@@ -322,13 +318,11 @@ mod tests {
     }
 
     #[test]
-    fn leader_and_follower_of_the_first_release_are_never_stuck() {
+    fn leader_is_never_stuck() {
         let leader = Sample {
             leads: true,
             ..lagging(60)
         };
-        for sample in [leader, Sample::default()] {
-            assert!(!after(&mut CatchUp::default(), 60, sample));
-        }
+        assert!(!after(&mut CatchUp::default(), 60, leader));
     }
 }

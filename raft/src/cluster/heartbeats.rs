@@ -3,7 +3,7 @@
 //! sends fewer Beats, which only test the links between the voters and all members.
 //!
 //! A Beat does not reach openraft. A shard therefore also sends its own heartbeats while a follower
-//! declines its part of the Beat, is behind and not advancing, or runs an older version. Those
+//! declines its part of the Beat, or is behind and not advancing. Those
 //! heartbeats exchange votes, carry the commit index and detect a log that has lost entries.
 
 use std::{

@@ -260,7 +260,7 @@ impl<'n> ReplicaHost<'n> {
             memory_bytes_max: self.share_budgets(Some(shard)).await,
             ..self.opened.parts.clone()
         };
-        let replica = Replica::open(parts).await?;
+        let replica = Replica::open(parts, None).await?;
         // One that is opened again serves once it is current.
         replica.service().set_withdrawn(!is_arriving);
         self.opened.routes.insert(replica);
@@ -313,7 +313,7 @@ async fn open_replica(
     parts: ReplicaParts,
     formation: Option<&Formation>,
 ) -> io::Result<Arc<Replica>> {
-    let replica = Replica::open(parts).await?;
+    let replica = Replica::open(parts, formation).await?;
     if let Some(formation) = formation {
         initialize_group(&replica, formation).await?;
     }

@@ -14,7 +14,8 @@ use std::{
 };
 
 use holdfast_proto::{
-    Feature, ShardId, SlotRule, SlotTable,
+    ShardId, SlotRule, SlotTable,
+    feature_level::FLOOR,
     peer::{BlockedMove, Member, OpenFailure, PlacementSettings, Retired, Standing},
     v1::{NodeProblem, ProblemKind},
 };
@@ -294,28 +295,11 @@ impl LocalNode {
         })
     }
 
-    /// Returns the reason why a node that supports `feature_level` cannot join this cluster, if any.
-    pub(crate) fn why_too_old(&self, feature_level: u32) -> Option<String> {
-        let is_placed = self
-            .opened()
-            .is_some_and(|opened| opened.routes.is_placed());
-        if is_placed && !Feature::Placement.is_in(feature_level) {
-            return Some(
-                "the cluster uses placement, which the joining node's version does not support; upgrade the node".into(),
-            );
-        }
-        let rule = self.identity().record().cluster?.slot_rule();
-        if feature_level < rule.required_level() {
-            return Some(format!(
-                "the cluster uses the slot rule `{}`, which the joining node's version does not support; upgrade the node",
-                rule.name()
-            ));
-        }
-        let level = self.feature_level();
-        (feature_level < level).then(|| {
-            format!(
-                "the cluster is at feature level {level}, but the joining node's version supports only {feature_level}; upgrade the node"
-            )
+    /// Returns the reason why a node whose release has the level `supported` cannot join this cluster, if any.
+    pub(crate) fn why_too_old(&self, supported: u32) -> Option<String> {
+        let level = self.feature_level().max(FLOOR);
+        (supported < level).then(|| {
+            format!("the joining node's release does not support the cluster's feature level {level}; upgrade the node")
         })
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_proto::{
-    Feature, SlotRule,
+    SlotRule, feature_level,
     peer::{
         AcceptRequest, AcceptResponse, ChangeMemberRequest, ChangeMemberResponse, ClusterRecord,
         DrainRequest, DrainResponse, HelloRequest, HelloResponse, JoinRequest, JoinResponse,
@@ -179,7 +179,8 @@ impl MembershipServer {
                 .map_or(0, |verdict| verdict.standing.into()),
             standing_reason: verdict.map(|verdict| verdict.reason).unwrap_or_default(),
             feature_level: self.local.feature_limit().advertised(),
-            supported_feature_level: Feature::LATEST_LEVEL,
+            supported_feature_level: feature_level::LATEST,
+            supports_first_revision: true,
             hash_tags: slot_rule.uses_hash_tags(),
             redis_slots: slot_rule == SlotRule::Redis,
             successor,
@@ -214,19 +215,10 @@ impl MembershipServer {
             .member
             .ok_or_else(|| Status::invalid_argument("the member is missing"))?;
         let refusal = self.refusal(&member);
-        let cluster = self.local.identity().record().cluster;
         let result = if !refusal.is_empty() {
             join_response::Result::Refusal(refusal)
-        } else if let Some(why) = self
-            .changes
-            .why_too_old(&member, request.feature_level)
-            .await
-        {
+        } else if let Some(why) = self.local.why_too_old(request.feature_level) {
             join_response::Result::Refusal(why)
-        } else if cluster.is_some_and(|cluster| cluster.hash_tags) && !request.supports_hash_tags {
-            join_response::Result::Refusal(
-                "the cluster uses hash tags, which this node's version does not support; upgrade the node".into(),
-            )
         } else {
             let members = self
                 .local

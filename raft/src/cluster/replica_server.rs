@@ -174,7 +174,7 @@ impl ReplicaServer {
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
         #[cfg(holdfast_sim)]
-        simulate_call("Append")?;
+        crate::runtime::sim::host().count_call("Append");
         let message = request.into_inner();
         let replica = self.raft_replica(message.header.as_ref())?;
         let arrived_at = replica.monotonic();
@@ -222,7 +222,7 @@ impl ReplicaServer {
         request: Request<Streaming<wire::BeatRequest>>,
     ) -> Result<Response<BeatStream>, Status> {
         #[cfg(holdfast_sim)]
-        simulate_call("Beat")?;
+        crate::runtime::sim::host().count_call("Beat");
         let local = self.local.clone();
         let requests = request.into_inner();
         let responses = requests.map(move |message| heartbeats::answer(&local, &message?));
@@ -334,7 +334,7 @@ impl ReplicaServer {
         request: Request<Streaming<wire::InstallSnapshotRequest>>,
     ) -> Result<Response<wire::InstallSnapshotResponse>, Status> {
         #[cfg(holdfast_sim)]
-        simulate_call("InstallSnapshot")?;
+        crate::runtime::sim::host().count_call("InstallSnapshot");
         let mut parts = request.into_inner();
         let Some(Part::Header(header)) = parts.message().await?.and_then(|message| message.part)
         else {
@@ -616,10 +616,4 @@ fn append_request(
             .map_err(missing)?,
         leader_commit: commit.map(log_id_from),
     })
-}
-
-#[cfg(holdfast_sim)]
-fn simulate_call(method: &'static str) -> Result<(), Status> {
-    let is_accepted = crate::runtime::sim::host().accepts_call(method);
-    (is_accepted.then_some(())).ok_or_else(|| Status::unimplemented(method))
 }

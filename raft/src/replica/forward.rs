@@ -6,7 +6,7 @@
 //! write ─► queue ─► one message, while the previous one is in flight ─► leader's proposer
 //! ```
 //! Messages share a stream, which is replaced every few seconds. Until the leader accepts the
-//! stream, which older versions never do, each message is a unary call.
+//! stream, each message is a unary call.
 //!
 //! Each size class has its own queue and stream, so that a small write never shares a message with a
 //! large one, which may have to wait on the leader.

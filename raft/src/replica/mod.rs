@@ -5,6 +5,7 @@ mod admission;
 mod api;
 mod beat;
 mod divergence;
+pub(crate) mod first_state;
 mod forward;
 mod group;
 mod install;
@@ -64,8 +65,6 @@ pub(crate) struct ReplicaParts {
     pub(crate) must_catch_up: bool,
     /// The log has the `Incomplete` mark.
     pub(crate) is_arriving: bool,
-    /// The founders' common feature level if this process founded the cluster, and otherwise 0.
-    pub(crate) founding_level: u32,
 }
 
 /// The handles from which the parts take their collaborators while the replica opens. No part keeps it.

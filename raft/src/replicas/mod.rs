@@ -256,13 +256,11 @@ impl Replicas {
     }
 
     /// Returns the target number of voters in effect. It starts as [`Options::expect`].
-    #[doc(hidden)]
     pub fn expected_voters(&self) -> u32 {
         self.local.expected_voters()
     }
 
     /// Replaces [`Options::expect`] and [`Options::discover`]. A lower `expect` demotes no voter.
-    #[doc(hidden)]
     pub fn set_discovery(&self, expect: u32, discover: Vec<String>) {
         self.bootstrap.reload(expect, discover);
     }
@@ -318,7 +316,6 @@ impl Replicas {
         self.local.peers()
     }
 
-    #[doc(hidden)]
     pub fn borrowed_peers(&self) -> Option<&Arc<Peers>> {
         self.local.opened().map(|opened| &opened.peers)
     }
@@ -331,13 +328,12 @@ impl Replicas {
     }
 
     /// Like [`Self::why_retired`], as a problem for a status.
-    #[doc(hidden)]
     pub fn retirement(&self) -> Option<v1::NodeProblem> {
         self.local.retirement()
     }
 
-    /// Returns the reason this starting node should get no traffic yet: the cluster has, or may have,
-    /// a leader that has not reached it. Once `None` for a member, it stays `None`.
+    /// Returns the reason this starting node should get no traffic yet: its data is below the lowest
+    /// feature level, or the cluster may have a leader that has not reached it. Once `None` for a member, it stays `None`.
     pub fn why_awaiting_leader(&self) -> Option<String> {
         self.maintenance.why_awaiting_leader()
     }
@@ -348,7 +344,6 @@ impl Replicas {
     }
 
     /// Returns true if this node is a new member whose first copy of the data advances.
-    #[doc(hidden)]
     pub fn is_joining(&self) -> bool {
         membership::health::is_joining(&self.local)
     }
@@ -388,12 +383,6 @@ impl Replicas {
 
     /// Adds the problems that `list` returns to this node's status, without making it unhealthy.
     /// `list` runs for each status and must not block. Only the first call has an effect.
-    pub fn report_conditions(&self, list: impl Fn() -> Vec<String> + Send + Sync + 'static) {
-        let classify = |text: &String| v1::NodeProblem::find(text, []).into_owned();
-        self.report_problems(move || list().iter().map(classify).collect());
-    }
-
-    /// Like [`Self::report_conditions`], for problems with fields.
     pub fn report_problems(&self, list: impl Fn() -> Vec<v1::NodeProblem> + Send + Sync + 'static) {
         self.local.conditions().get_or_init(|| Box::new(list));
     }
@@ -494,7 +483,7 @@ impl Replicas {
         &self,
         request: v1::SetPlacementRequest,
     ) -> Result<v1::SetPlacementResponse, ChangeError> {
-        placement::request::check_supported(&self.local, &request).await?;
+        placement::request::check_supported(&self.local, &request)?;
         let changed = self
             .changes
             .run(0, MemberChange::SetPlacement(request))
@@ -578,7 +567,6 @@ impl Replicas {
             log_kept: self.local.options().log_kept,
             must_catch_up: !cluster.founder && !cluster.caught_up,
             is_arriving: false,
-            founding_level: formation.map_or(0, |it| self.bootstrap.founding_level(it)),
         };
         let slot_rule = cluster.slot_rule();
         let table = SlotTable::new(cluster.shards, slot_rule);

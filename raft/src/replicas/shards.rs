@@ -77,7 +77,6 @@ impl Replicas {
 
     /// Returns true if, with placement, one of this node's replicas is far behind, or another node's has
     /// lately recovered. Clients should then learn the holders again.
-    #[doc(hidden)]
     pub fn has_lagging_holder(&self) -> bool {
         let opened = self.local.opened();
         opened.is_some_and(|opened| opened.routes.reports().has_lagging_holder())
@@ -114,21 +113,5 @@ impl Replicas {
         self.local
             .eviction_rule()
             .get_or_init(|| Box::new(may_evict));
-    }
-
-    /// Returns the replicas that have served since startup. Without placement, those are all.
-    #[doc(hidden)]
-    #[deprecated(note = "with placement, replicas come and go; use `routes`, `held` or `serving`")]
-    pub fn replicas(&self) -> impl Iterator<Item = &Arc<Replica>> + Clone {
-        let routes = self.local.opened().map(|opened| &opened.routes);
-        (0..self.shards()).filter_map(move |shard| routes?.initial(shard))
-    }
-
-    /// Returns the replica that owns a key if it has served since startup, and the node is an active member.
-    #[doc(hidden)]
-    #[deprecated(note = "with placement, a node may not hold the key; use `route`")]
-    pub fn of_key(&self, key: &[u8]) -> Option<&Arc<Replica>> {
-        let shard = self.route(key)?.shard();
-        self.local.opened()?.routes.initial(shard)
     }
 }

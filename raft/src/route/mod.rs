@@ -80,7 +80,6 @@ impl Route {
 
     /// Returns a handle to a replica of this route that does not borrow the route. For the initial replica,
     /// it takes no reference count while the thread has few guards.
-    #[doc(hidden)]
     #[inline]
     pub fn guard(&self, replica: &Arc<Replica>) -> Guard<Arc<Replica>> {
         let initial = self.initial_guarded.get().map(|initial| initial.load());
@@ -96,7 +95,6 @@ impl Route {
 
     /// Returns the holders that clients should read from, starting with this node if it is one. Those that
     /// are far behind are left out, unless no other responds.
-    #[doc(hidden)]
     pub fn holders_for_clients(&self) -> Vec<u64> {
         let mut is_behind = BTreeMap::new();
         for (id, freshness) in self.remote.freshness() {
@@ -135,7 +133,6 @@ impl Route {
     }
 
     /// Resolves once `leader` is no longer known as the shard's leader.
-    #[doc(hidden)]
     pub async fn leader_is_gone(&self, leader: Leader) {
         while self.leader() == Some(leader) {
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -161,7 +158,6 @@ impl Route {
     }
 
     /// Returns the monotonic time since which no holder has responded, unless the shard serves here.
-    #[doc(hidden)]
     pub fn unserved_since(&self) -> Option<Duration> {
         match self.local() {
             Some(_) => None,
@@ -170,7 +166,6 @@ impl Route {
     }
 
     /// Returns the time that has passed since [`Self::unserved_since`].
-    #[doc(hidden)]
     pub fn unserved_for(&self) -> Option<Duration> {
         let since = self.unserved_since()?;
         Some(self.peers.clock().monotonic().saturating_sub(since))

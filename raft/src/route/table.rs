@@ -99,14 +99,6 @@ impl RouteTable {
         serving.cloned().collect()
     }
 
-    /// Returns a shard's replica if it was open at startup, and has served ever since.
-    #[inline]
-    pub(crate) fn initial(&self, shard: ShardId) -> Option<&Arc<Replica>> {
-        let route = self.get(shard)?;
-        let serves = route.initial_serves.load(Ordering::Acquire);
-        route.initial.get().filter(|_| serves)
-    }
-
     pub(crate) fn insert(&self, replica: Arc<Replica>) {
         self.routes[replica.shard() as usize]
             .open

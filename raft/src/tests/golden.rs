@@ -5,7 +5,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use holdfast_proto::{Feature, Scope, peer, test_support::golden, v1};
+use holdfast_proto::{Scope, feature_level, peer, test_support::golden, v1};
 use peer::{command::Op, commit_fetch::Result as Fetch};
 use prost::Message;
 
@@ -25,7 +25,7 @@ fn stored<M: Message + Default + PartialEq + Debug>(name: &str, record: &M) {
 fn sent<M: Message + Default + PartialEq + Debug>(name: &str, message: &M) {
     let (_, level) = name.rsplit_once('.').unwrap();
     let level: u32 = level.parse().unwrap();
-    assert!(level <= Feature::LATEST_LEVEL, "{name}: no such level");
+    assert!(level <= feature_level::LATEST, "{name}: no such level");
     let kept = golden(name, &message.encode_to_vec());
     assert_eq!(&M::decode(kept.as_slice()).unwrap(), message, "{name}");
 }
@@ -292,6 +292,7 @@ fn node_identity() {
                     hash_tags: false,
                     redis_slots: false,
                     placement: None,
+                    first_revision: 0,
                 }),
                 cluster: Some(cluster()),
                 retired: Some(peer::Retired {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    Feature, Key,
+    Key,
     peer::{ChangePlacement, ShardTarget, command::Op},
 };
 
@@ -39,11 +39,9 @@ pub(super) async fn approach(replicas: &Replicas, voters: &[u64], learners: &[u6
         }],
         ..ChangePlacement::default()
     };
-    if first.supports(Feature::Placement) {
-        // The next call shows whether it took effect.
-        let change = Op::ChangePlacement(change);
-        let _ = first.write(change, None, &patience()).await;
-    }
+    // The next call shows whether it took effect.
+    let change = Op::ChangePlacement(change);
+    let _ = first.write(change, None, &patience()).await;
     false
 }
 

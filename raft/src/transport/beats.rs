@@ -14,7 +14,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use holdfast_proto::peer::{BeatRequest, BeatResponse, Header, Reachability, ShardBeat};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{
     CallError, ChannelPurpose, Peers,
@@ -23,8 +23,6 @@ use super::{
 
 /// The limit on unanswered Beats: enough for the most distant learner.
 const IN_FLIGHT_MAX: usize = 64;
-/// How often a peer that does not implement Beats is asked again.
-const UNIMPLEMENTED_RETRY: Duration = Duration::from_secs(5);
 /// How long a failed connection marks a peer as unreachable. It outlasts the next dial.
 const UNREACHABLE_FOR: Duration = Duration::from_millis(2500);
 /// How often a peer that follows this node in no shard gets an empty Beat.
@@ -38,8 +36,6 @@ pub(crate) struct BeatLink {
     peer: u64,
     stream: Option<OpenStream>,
     needs_heartbeats: bool,
-    /// No stream is opened before this.
-    retry_at: Duration,
     /// No empty Beat is sent before this.
     probe_at: Duration,
     /// Whether the latest Beat was empty.
@@ -64,15 +60,14 @@ impl BeatLink {
             peer,
             stream: None,
             needs_heartbeats: true,
-            retry_at: Duration::ZERO,
             probe_at: Duration::ZERO,
             is_probing: false,
             answered_at: Duration::ZERO,
         }
     }
 
-    /// Returns true if each shard must send the peer its own heartbeats: the peer runs an older
-    /// version, or the first Beat has no result yet.
+    /// Returns true if each shard must send the peer its own heartbeats: its address is unknown, or
+    /// the first Beat has no result yet.
     pub(crate) fn needs_heartbeats(&self) -> bool {
         self.needs_heartbeats
     }
@@ -88,7 +83,7 @@ impl BeatLink {
             }
             self.probe_at = now + PROBE_EVERY;
         }
-        if self.stream.is_none() && now >= self.retry_at {
+        if self.stream.is_none() {
             self.stream = OpenStream::new(&self.peers, self.peer);
             // Only the shards know the address of a member that the roster has dropped.
             self.needs_heartbeats |= self.stream.is_none();
@@ -173,7 +168,7 @@ impl BeatLink {
 
     fn note_failure(&mut self, address: &str, status: Status) {
         let now = self.peers.clock.monotonic();
-        self.needs_heartbeats = status.code() == Code::Unimplemented;
+        self.needs_heartbeats = false;
         if let CallError::Refused(status) = CallError::from(status) {
             self.peers.unreachable_until.lock().remove(&self.peer);
             self.peers.links.lock().set(self.peer, LinkStatus::Refused);
@@ -190,10 +185,6 @@ impl BeatLink {
             let mut unreachable = self.peers.unreachable_until.lock();
             unreachable.retain(|_, until| *until > now);
             unreachable.insert(self.peer, now + UNREACHABLE_FOR);
-        }
-        if self.needs_heartbeats {
-            self.retry_at = now + UNIMPLEMENTED_RETRY;
-            self.peers.links.lock().forget(self.peer);
         }
     }
 }

@@ -235,7 +235,6 @@ impl Peers {
 
     /// Opens the stream of one proxied call to a member, over the connection with this number. The first
     /// request must carry the header. The caller limits the wait.
-    #[doc(hidden)]
     pub async fn open_origin_call(
         &self,
         to: u64,

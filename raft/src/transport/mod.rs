@@ -116,7 +116,7 @@ pub struct PeerView {
     pub diverged: bool,
 }
 
-/// A peer's latest response header. Callers can build a [`PeerView`], so it cannot gain fields.
+/// A peer's latest response header.
 struct PeerReport {
     view: PeerView,
     clock: ClockSample,
@@ -200,6 +200,10 @@ impl Peers {
 
     pub fn identity(&self) -> &Identity {
         &self.identity
+    }
+
+    pub(crate) fn feature_limit(&self) -> &feature_limit::FeatureLimit {
+        &self.feature_limit
     }
 
     // ---- headers ----
@@ -434,7 +438,6 @@ impl Peers {
     }
 
     /// Returns the round-trip time to a peer, or zero if it was never measured.
-    #[doc(hidden)]
     pub fn round_trip(&self, peer: u64) -> Duration {
         self.round_trips.to(peer)
     }
@@ -507,7 +510,6 @@ impl Peers {
     }
 
     /// Returns true if both this node and the peer have a region, and the regions differ.
-    #[doc(hidden)]
     pub fn is_in_another_region(&self, id: u64) -> bool {
         let region = |id| self.member(id).map(|member| member.region);
         let regions = region(self.identity.node_id).zip(region(id));

@@ -65,7 +65,6 @@ impl ClockSample {
     pub(super) fn new(reply: &ReplyHeader, sent_at: Duration, heard_at: Duration) -> Self {
         let reading = ClockReading {
             wall: reply.now_ms,
-            // An older peer sends no estimate.
             estimate: reply.estimated_time_ms.unwrap_or(reply.now_ms),
             is_kept: reply.keeps_time,
         };

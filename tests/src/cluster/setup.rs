@@ -266,7 +266,6 @@ impl Setup {
                 .map_or_else(String::new, |advertise| {
                     format!("advertise: {{peer: \"{}\"{client}}}\n", advertise[number])
                 });
-            // Only what is asked for: earlier versions refuse keys that they do not know.
             let leaders = match self.leader_regions {
                 [] => String::new(),
                 regions => format!(", leader_regions: [{}]", regions.join(", ")),
@@ -276,7 +275,6 @@ impl Setup {
                 keys => format!(", autopilot: {{{keys}}}"),
             };
             let slot_rule = match self.slot_rule {
-                // Earlier releases do not know the key.
                 SlotRule::WholeKey => String::new(),
                 rule => format!(", slot_rule: {}", rule.name()),
             };

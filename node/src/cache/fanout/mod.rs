@@ -16,22 +16,9 @@ pub(super) mod scan;
 pub(super) mod stats;
 mod variants;
 
-use holdfast_raft::{CallError, Deadline, Replica, Route};
+use holdfast_raft::CallError;
 
-use super::{supports, wait_for_feature};
 use crate::error::{Error, error_of};
-
-/// Waits until every member of these shards supports barriers, which multi-key mutations and
-/// upstream pauses require. This takes a moment after a start or an upgrade.
-pub(super) async fn require_barriers(routes: &[Route], deadline: &Deadline) -> Result<(), Error> {
-    let has_barriers = |route: &Route| supports(route, Replica::has_barriers);
-    let is_supported = || routes.iter().all(has_barriers);
-    if wait_for_feature(is_supported, deadline).await {
-        Ok(())
-    } else {
-        Err(Error::old_members().not_applied())
-    }
-}
 
 /// Returns the error that a holder sent, if it sent one.
 pub(super) fn holder_error(error: &CallError) -> Option<Error> {

@@ -9,6 +9,7 @@ use holdfast_proto::{
 use holdfast_raft::View;
 
 use crate::{
+    cache::lease::has_lost_window,
     policy::Policy,
     refresh::{Failure, NOT_FOUND_TYPE},
 };
@@ -97,6 +98,7 @@ fn state_of(view: &View, now: Millis) -> v1::State {
     match view.phase(now) {
         _ if view.is_negative() => v1::State::Negative,
         Phase::Fresh => v1::State::Fresh,
+        Phase::Stale if has_lost_window(view) => v1::State::StaleOnError,
         Phase::Stale | Phase::Expired => v1::State::Stale,
         Phase::StaleOnError => v1::State::StaleOnError,
     }

@@ -14,7 +14,7 @@ use holdfast_proto::{
     reason,
     v1::{self, batch_get_result::Result as KeyResult},
 };
-use holdfast_raft::{ReadRequirement, Replica, Route};
+use holdfast_raft::{ReadRequirement, Route};
 
 use super::{
     ReadBatch, ReadPath,
@@ -24,10 +24,7 @@ use super::{
     options::{ConsistencyParams, FetchOptions, ReadOptions},
 };
 use crate::{
-    cache::{
-        Mutation, Txn, TxnOp, WriteOrder, router::Router, supports, txn::cross_slot,
-        write::WritePath,
-    },
+    cache::{Mutation, Txn, TxnOp, WriteOrder, router::Router, txn::cross_slot, write::WritePath},
     error::Error,
     request::{Call, auth::Principal},
 };
@@ -147,17 +144,7 @@ impl AtomicReads {
     ) -> Result<v1::BatchGetResponse, Error> {
         let hop = lookup.hop;
         let (response, isolation) = self.finish_attempt(&mut batch, keys, lookup, call).await?;
-        // Only the keys' own shards count: on a joining node, others may not have caught up yet.
-        let can_txn = |key: &Bytes| {
-            let route = self.router.route(key);
-            route.is_some_and(|route| supports(route, Replica::can_txn))
-        };
-        let is_final = match isolation {
-            Isolation::Atomic => true,
-            Isolation::Overlapped => false,
-            Isolation::Forwarded => !keys.iter().all(can_txn),
-        };
-        if is_final {
+        if isolation == Isolation::Atomic {
             return Ok(response);
         }
         Box::pin(self.read_again(keys, response, isolation, batch.options, hop, call)).await
@@ -349,8 +336,7 @@ impl AtomicReads {
         Ok(response)
     }
 
-    /// Answers a read that another node forwarded, and does not forward it again. The read is atomic,
-    /// because a joining node cannot repeat it as a transaction before it knows the feature level.
+    /// Answers a read that another node forwarded, and does not forward it again. The read is atomic.
     pub(crate) async fn read_for_peer(
         &self,
         read: &ReadRequest,

@@ -8,7 +8,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, join_all},
 };
-use holdfast_proto::{Feature, Key, reason, v1};
+use holdfast_proto::{Key, reason, v1};
 use holdfast_raft::{CallError, Deadline, Leader, ReadError, ReadRequirement, Replica};
 use tracing::{Instrument as _, Span};
 
@@ -16,7 +16,6 @@ use super::options::ReadOptions;
 use crate::{
     cache::{Settings, not_caught_up, relay::while_in_service, router::Router},
     error::{Error, error_of},
-    policy::millis,
     refresh::Refresher,
     request::{Waiting, waiting_for},
     telemetry::metrics::Metrics,
@@ -236,8 +235,6 @@ impl ConsistencyGate {
         let peers = self.router.require_peers()?;
         let header = replica.header(leader.id);
         let request = options.peer_request(keys.iter().map(|key| key.as_bytes().clone()).collect());
-        let may_be_ignored = !replica.supports(Feature::ForwardedReadOptions);
-        let sent = self.router.clock().monotonic();
         let wait_timer = self.start_wait("forwarded");
         let response = peers
             .call(header, deadline, request)
@@ -248,18 +245,7 @@ impl ConsistencyGate {
                 CallError::Refused(status) => error_of(&status).unwrap_or_else(Error::no_leader),
                 _ => Error::no_leader(),
             })?;
-        let waited = self.router.clock().monotonic().saturating_sub(sent);
-        let is_too_old = |result: &v1::BatchGetResult| {
-            // Rounded up, so that the read's own fetch never seems to precede it.
-            let waited = millis(waited).saturating_add(1);
-            matches!(&result.result, Some(v1::batch_get_result::Result::Answer(answer))
-                if !options.fetch.accepts_answer(answer, waited))
-        };
         match response.response {
-            Some(read) if may_be_ignored && read.results.iter().any(is_too_old) => Err(Error::new(
-                reason::BEHIND,
-                "this replica is behind, and the leader's value is older than `max_age` or `no_cache` allows; retry on another node",
-            )),
             Some(read) if read.results.len() == keys.len() => Ok(read),
             _ => Err(Error::internal(
                 "the leader returned an incomplete response to a forwarded read",

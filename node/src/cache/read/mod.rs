@@ -65,8 +65,6 @@ pub(crate) struct ReadBatch {
     options: ReadOptions,
     /// The token that came with those options.
     session: Token,
-    /// A read came from a near cache that predates watch hints, and accepts no token that has one.
-    omits_watch_hints: bool,
     /// The revisions of all shards before the first lookup.
     revisions: Vec<(ShardId, Revision)>,
     shards: Vec<ShardRead>,
@@ -349,10 +347,8 @@ impl ReadPath {
             local.extend(first.map(|first| (&**first, first.read_position())));
         }
         let (mut position, mut token) = self.router.position(self.router.borrow_peers()?, &local);
-        if !batch.omits_watch_hints {
-            for shard in shards() {
-                token.narrow(shard.replica.shard(), shard.required);
-            }
+        for shard in shards() {
+            token.narrow(shard.replica.shard(), shard.required);
         }
         position.stale = shards().any(|shard| shard.is_behind);
         if let Some((leader, _)) = forwarded.peek().filter(|_| local.is_empty()) {
@@ -378,10 +374,8 @@ impl ReadPath {
                 token.set_watch_start(part.shard, start);
             }
         }
-        if !batch.omits_watch_hints {
-            for shard in shards() {
-                token.note_lag(shard.replica.shard(), shard.furthest_read);
-            }
+        for shard in shards() {
+            token.note_lag(shard.replica.shard(), shard.furthest_read);
         }
         Ok((position, token.with_other_shards(&batch.revisions).encode()))
     }
@@ -407,7 +401,6 @@ impl ReadBatch {
             rules,
             options: ReadOptions::default(),
             session: Token::default(),
-            omits_watch_hints: false,
             revisions: Vec::new(),
             shards: Vec::new(),
             remote: Vec::new(),
@@ -424,9 +417,6 @@ impl ReadBatch {
         self.is_repeat = value_bytes_max > UNRESERVED_BYTES as u64;
         self.flushes_fills = false;
         self.shards.clear();
-        if std::mem::take(&mut self.omits_watch_hints) {
-            self.set_options(ReadOptions::default());
-        }
     }
 
     fn remote_get(&self) -> PendingRead {
@@ -461,10 +451,6 @@ impl ReadBatch {
     }
 
     fn set_options(&mut self, options: ReadOptions) {
-        if Token::is_from_older_near_cache(&options.params.token) {
-            self.revisions.clear();
-            self.omits_watch_hints = true;
-        }
         self.session = session::request_token(&options);
         self.options = options;
     }
@@ -490,7 +476,6 @@ impl ReadBatch {
             rules: Guard::from_inner(self.rules.clone()),
             options: self.options.clone(),
             session: self.session.clone(),
-            omits_watch_hints: self.omits_watch_hints,
             revisions: self.revisions.clone(),
             preloaded: PreloadedKeys::default(),
         })))

@@ -152,17 +152,6 @@ impl FetchOptions {
         if self.no_cache { Some(0) } else { self.max_age }
     }
 
-    /// Returns whether the age of another node's answer satisfies `max_age` and `no_cache`. A value
-    /// no older than `waited`, the duration of the call, counts as fetched for the read.
-    pub(super) fn accepts_answer(&self, answer: &v1::Answer, waited: Millis) -> bool {
-        let limit = if answer.upstream.is_empty() {
-            self.max_age
-        } else {
-            self.age_limit()
-        };
-        limit.is_none_or(|limit| answer.age_ms <= limit.max(waited))
-    }
-
     /// Returns whether a miss is answered before its fetch ends. A `no_cache` read waits unless the
     /// request itself sets ASYNC.
     pub(crate) fn is_async(&self, policy: &Policy) -> bool {
@@ -329,30 +318,6 @@ mod tests {
         ] {
             assert_eq!(required(consistency.into(), &token.encode()), expected);
         }
-    }
-
-    #[test]
-    fn forwarded_answer_must_satisfy_max_age_and_no_cache() {
-        let accepts = |max_age, no_cache, upstream: &str, age_ms| {
-            let fetch = FetchOptions {
-                max_age,
-                no_cache,
-                ..FetchOptions::default()
-            };
-            let answer = v1::Answer {
-                age_ms,
-                upstream: upstream.to_owned(),
-                ..Default::default()
-            };
-            fetch.accepts_answer(&answer, 30)
-        };
-        assert!(accepts(None, false, "origin", 5_000));
-        assert!(accepts(Some(100), false, "origin", 100));
-        assert!(!accepts(Some(100), false, "origin", 101));
-        assert!(!accepts(Some(100), false, "", 101));
-        assert!(accepts(None, true, "origin", 30), "fetched for the read");
-        assert!(!accepts(Some(100), true, "origin", 31));
-        assert!(accepts(None, true, "", 5_000), "nothing to fetch from");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_proto::{
-    Key, Revision, ShardId, Token,
+    Revision, ShardId, Token,
     limits::BATCH_BYTES_MAX,
     peer::{
         RelayedAnswer, RelayedBatchGet, RelayedGet,
@@ -41,10 +41,8 @@ use crate::{
         router::Router,
     },
     error::Error,
-    refresh::{OlderReply, Refresher},
     request::Call,
     telemetry::metrics::Metrics,
-    upstream::http::reverse::ProxyRequest,
 };
 
 /// The values that all holders together may return to a batch without a reservation.
@@ -86,7 +84,6 @@ part! {
     /// Has holders answer the reads of shards that this node does not hold.
     pub(crate) struct RemoteReads {
         router: Router,
-        refresher: Arc<Refresher>,
         relay: Arc<Relay>,
         shared: Arc<SharedCalls>,
         unheld: Arc<UnheldReads>,
@@ -285,20 +282,6 @@ impl RemoteReads {
     /// Counts answers that holders gave as served.
     pub(crate) fn count_routed(&self, keys: usize) {
         self.metrics.reads_routed.inc_by(keys as u64);
-    }
-
-    /// Answers a Get for the caller of an older node's proxy, with the fields of its reply.
-    pub(in crate::cache) async fn read_for_older(
-        &self,
-        key: &Key,
-        request: ProxyRequest,
-        get: &v1::GetRequest,
-    ) -> OlderReply {
-        let is_forced = get.no_cache || get.max_age.is_some();
-        self.refresher
-            .origin_calls()
-            .read_for_older(key, request, is_forced)
-            .await
     }
 }
 

@@ -10,7 +10,6 @@
 
 pub(super) mod coalesce;
 pub(crate) mod lag_bound;
-mod older_proxy;
 mod serve;
 mod stream;
 

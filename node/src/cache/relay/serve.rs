@@ -23,7 +23,6 @@ use crate::{
     },
     error::Error,
     request::Call,
-    upstream::http::reverse::ProxyRequest,
 };
 
 /// Once the values in the reply to a shared call reach this size, it takes only small ones.
@@ -176,11 +175,12 @@ impl Cache {
         let Some(request) = &get.request else {
             return error_reply(0, Error::field("request", "the call contains no Get"));
         };
-        if let Some(proxied) = ProxyRequest::decode(&get.proxy_request)
-            && !request.only_if_cached
-            && let Ok(key) = checked_key(request.key.clone())
-        {
-            return Box::pin(self.serve_older_proxy(&get, &key, proxied, call)).await;
+        // Fetching without the caller's request could store a response that is not meant for the key.
+        if !get.proxy_request.is_empty() && !request.only_if_cached {
+            return error_reply(
+                0,
+                Error::field("proxy_request", "upgrade the sender to 0.1.4"),
+            );
         }
         let result = match read {
             Some(read) => Box::pin(self.reads().resume_get(read, request, call)).await,
@@ -222,7 +222,7 @@ pub(crate) fn error_reply(id: u64, error: Error) -> KeyReply {
     reply(id, Err(error))
 }
 
-pub(super) fn reply(id: u64, response: Result<Response, Error>) -> KeyReply {
+fn reply(id: u64, response: Result<Response, Error>) -> KeyReply {
     KeyReply {
         id,
         response: Some(response.unwrap_or_else(|error| Response::Error(error.into()))),

@@ -8,9 +8,9 @@ use std::{borrow::Cow, ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use holdfast_proto::{ShardId, reason, timeline::Millis};
-use holdfast_raft::{Deadline, Leader, Peers, Replica, Replicas, Route};
+use holdfast_raft::{Leader, Peers, Replica, Replicas, Route};
 
-use super::{not_caught_up, supports, txn::unsupported, wait_for_feature, with_leaderless};
+use super::{not_caught_up, with_leaderless};
 use crate::error::{Code, Error};
 
 /// This node's [`Replicas`], with the errors that a client receives when one is unavailable.
@@ -37,7 +37,7 @@ impl Router {
         route.ok_or_else(|| Error::not_ready(self.0.why_retired()))
     }
 
-    pub(super) fn require_peers(&self) -> Result<Arc<Peers>, Error> {
+    pub(crate) fn require_peers(&self) -> Result<Arc<Peers>, Error> {
         self.borrow_peers().cloned()
     }
 
@@ -148,22 +148,5 @@ impl Router {
     /// Returns whether one transaction may use all of `keys`.
     pub(crate) fn can_combine_keys<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> bool {
         self.0.can_combine(keys.into_iter().map(|key| &key[..]))
-    }
-
-    /// Returns whether every member of every shard supports transactions.
-    pub(crate) fn supports_txn(&self) -> bool {
-        let routes = self.0.routes();
-        !routes.is_empty() && routes.iter().all(|route| supports(route, Replica::can_txn))
-    }
-
-    /// Waits for [`Self::supports_txn`], which takes a moment after a start or an upgrade.
-    pub(crate) async fn wait_for_txn_support(&self, deadline: &Deadline) -> Result<(), Error> {
-        self.require_peers().map_err(Error::not_applied)?;
-        let is_supported = || self.supports_txn();
-        if wait_for_feature(is_supported, deadline).await {
-            Ok(())
-        } else {
-            Err(unsupported())
-        }
     }
 }

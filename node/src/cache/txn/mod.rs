@@ -15,13 +15,13 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Revision, Token,
+    Revision, Token,
     limits::{DEADLINE_DEFAULT, TXN_BYTES_MAX},
     peer::{
         LoadEntries, LoadedEntries, MeasureValues, MeasuredValues, key_call::Request,
         key_reply::Response, txn_modify::Change,
     },
-    reason, redis_hash, v1,
+    reason, v1,
 };
 use holdfast_raft::{Deadline, Replica, Route};
 use prost::Message as _;
@@ -30,7 +30,6 @@ pub(crate) use self::speculation::Speculation;
 use super::{
     relay::{Relay, unexpected_response},
     router::Router,
-    supports, wait_for_feature,
 };
 use crate::{error::Error, policy::rules::CurrentRules};
 
@@ -228,15 +227,6 @@ impl Txn {
         compared + self.ops().map(TxnOp::bytes).sum::<usize>()
     }
 
-    /// Returns whether an operation edits or stores a hash.
-    pub(super) fn writes_hash(&self) -> bool {
-        self.ops().any(|op| match op {
-            TxnOp::Modify { change, .. } => matches!(change, Change::EditHash(_)),
-            TxnOp::Set { request, .. } => request.content_type == redis_hash::CONTENT_TYPE,
-            _ => false,
-        })
-    }
-
     fn ops(&self) -> impl Iterator<Item = &TxnOp> {
         self.then.iter().chain(&self.otherwise)
     }
@@ -292,25 +282,4 @@ pub(crate) fn cross_slot() -> Error {
         reason::CROSS_SLOT,
         "the keys belong to different slots; send one request per key, or give the keys the same hash tag if `cluster.slot_rule` is `hash_tags` or `redis`",
     )
-}
-
-/// Returns the error for a cluster below the feature level of transactions.
-pub(super) fn unsupported() -> Error {
-    let message = "a cluster member runs a version that does not support transactions; upgrade every member first";
-    Error::new(reason::MEMBERSHIP, message).not_applied()
-}
-
-/// Waits until every member of a shard supports hashes, which takes a moment after a start or an
-/// upgrade.
-pub(super) async fn require_hashes(route: &Route, deadline: &Deadline) -> Result<(), Error> {
-    let is_supported = || supports(route, |replica| replica.supports(Feature::RedisHashes));
-    if wait_for_feature(is_supported, deadline).await {
-        return Ok(());
-    }
-    let message = format!(
-        "hashes need feature level {}, but the cluster is at level {}; upgrade every member first",
-        Feature::RedisHashes.level(),
-        route.feature_level()
-    );
-    Err(Error::new(reason::MEMBERSHIP, message))
 }

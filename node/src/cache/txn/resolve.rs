@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature,
     limits::{REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
     peer::{self, txn_modify::Change, txn_op::Op},
     reason,
@@ -38,20 +37,6 @@ pub(in crate::cache) fn command(txn: Txn, rules: &Rules, now: Millis) -> Result<
     };
     check_bytes(command.encoded_len())?;
     Ok(command)
-}
-
-/// Removes the tags that Modify and Copy add, unless every member applies them.
-pub(in crate::cache) fn fit_to_level(command: &mut peer::Txn, feature_level: u32) {
-    if Feature::PolicyTagsInTxn.is_in(feature_level) {
-        return;
-    }
-    for op in command.then.iter_mut().chain(&mut command.otherwise) {
-        match &mut op.op {
-            Some(Op::Modify(modify)) => modify.tags.clear(),
-            Some(Op::Copy(copy)) => copy.tags.clear(),
-            _ => {}
-        }
-    }
 }
 
 /// Validates one operation and builds its record.

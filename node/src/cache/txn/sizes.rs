@@ -50,10 +50,7 @@ impl EntryLoader {
             let Some((indexes, measured)) = result else {
                 continue;
             };
-            // An earlier release sends only the total.
-            let average = measured.bytes.div_ceil(indexes.len() as u64);
-            for (position, index) in indexes.iter().enumerate() {
-                let size = measured.sizes.get(position).unwrap_or(&average);
+            for (index, size) in indexes.iter().zip(&measured.sizes) {
                 stored.sizes[*index] = Some(*size.min(&(VALUE_BYTES_MAX as u64)) as usize);
             }
             if let Some((epoch, route)) = epoch.zip(self.router.route(&keys[indexes[0]])) {

@@ -242,15 +242,6 @@ impl Speculation {
         })
     }
 
-    /// Returns the `if_version` that a single Set or Touch needs to match the stored entry.
-    pub(in crate::cache) fn stored_version(&self, key: &[u8]) -> Revision {
-        let stored = self
-            .keys
-            .get(key)
-            .and_then(|loaded| loaded.stored.record.as_ref());
-        stored.map_or(0, |record| record.version)
-    }
-
     /// Returns the Set that stores a loaded key's current value and times, if it has a value.
     pub(in crate::cache) fn current(
         &mut self,

@@ -22,10 +22,7 @@ use holdfast_proto::{
 use holdfast_raft::{Deadline, Replica, Route};
 
 use super::{
-    fanout::{
-        query::{Fanout, Query},
-        require_barriers,
-    },
+    fanout::query::{Fanout, Query},
     read::options::ReadOptions,
     router::Router,
 };
@@ -229,7 +226,6 @@ impl UpstreamAdmin {
                 .router
                 .with_outage(first, Error::no_leader().not_applied()));
         }
-        require_barriers(routes, &call.deadline).await?;
         let writes = routes.iter().map(|route| {
             let op = Op::PauseUpstream(PauseUpstream {
                 upstream: name.clone(),

@@ -26,7 +26,7 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use holdfast_proto::{Scope, ShardId, peer::WatchCursor, reason, v1};
+use holdfast_proto::{ShardId, peer::WatchCursor, reason, v1};
 use holdfast_raft::{ReadPosition, ReadRequirement, Replica, ScanContent};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -66,8 +66,6 @@ struct WatchParams {
     options: ReadOptions,
     content: ScanContent,
     progress: Duration,
-    /// The request has the form that near caches send.
-    may_be_near_cache: bool,
 }
 
 /// The state of a running watch.
@@ -358,12 +356,10 @@ impl Watch {
         }
         Ok(v1::WatchResponse {
             events: batch.events,
-            token: if !self.has_begun {
-                Bytes::new()
-            } else if self.params.may_be_near_cache {
-                token.encode_for_near_cache()
+            token: if self.has_begun {
+                token.encode()
             } else {
-                token.encode_for_watch()
+                Bytes::new()
             },
             replica: Some(replica),
         })
@@ -402,9 +398,9 @@ fn check(request: v1::WatchRequest) -> Result<WatchParams, Error> {
     let v1::WatchRequest {
         target,
         token,
-        first_state,
         with_values,
         progress_interval,
+        ..
     } = request.clone();
     let progress = match progress_interval.map(Duration::try_from) {
         None => PROGRESS_DEFAULT,
@@ -416,10 +412,6 @@ fn check(request: v1::WatchRequest) -> Result<WatchParams, Error> {
     };
     let target = target.try_into()?;
     Ok(WatchParams {
-        may_be_near_cache: matches!(target, Target::Many(Scope::All | Scope::Prefix(_)))
-            && progress_interval.is_some()
-            && !first_state
-            && !with_values,
         target,
         options: ReadOptions::parse(ConsistencyParams {
             token,

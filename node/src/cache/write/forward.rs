@@ -54,8 +54,7 @@ impl WritePath {
         (route.policy_hash_of(leader.id)? != rules.hash()).then_some(leader)
     }
 
-    /// Writes each mutation separately, because the forwarding RPC takes one Set and an emulated
-    /// transaction reads first.
+    /// Writes each mutation separately, because the forwarding RPC takes one Set.
     pub(super) async fn write_each(
         &self,
         mutations: Vec<Mutation>,
@@ -83,9 +82,6 @@ impl WritePath {
         rules: &Rules,
         deadline: &Deadline,
     ) -> Result<WriteResult, Error> {
-        if self.needs_emulation(&mutation) {
-            return Box::pin(self.emulate(mutation, rules, deadline)).await;
-        }
         while let Mutation::Set(request) = &mutation
             && let Some(route) = self.router.route(&request.key)
             && let Some(leader) = self.leader_with_other_policies(route, rules)

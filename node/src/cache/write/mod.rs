@@ -1,7 +1,6 @@
 //! The write path. Every Set, Touch, Delete, Invalidate and Txn is part of a batch, which is validated,
 //! split by shard, and committed as one log entry per shard. The writes to one shard keep their order.
 
-mod emulation;
 mod forward;
 mod mutation;
 pub(super) mod pause;
@@ -17,9 +16,9 @@ use holdfast_proto::{
     Key, Revision, ShardId,
     limits::CLIENT_ID_BYTES,
     peer::{AddBarrier, Delete, Done, Invalidate, Outcome, Rejected, command::Op, outcome},
-    reason, redis_hash, v1,
+    reason, v1,
 };
-use holdfast_raft::{Deadline, Peers, Replica, Route, WriteError};
+use holdfast_raft::{Deadline, Peers, Route, WriteError};
 use tracing::Instrument as _;
 
 pub(crate) use self::mutation::{Mutation, WriteResult};
@@ -29,14 +28,11 @@ use self::{
     set::{CheckedSet, CheckedTouch},
 };
 use super::{
-    FEATURE_LEVEL_TIMEOUT, Txn, TxnOp,
-    fanout::require_barriers,
-    merge_replica_info,
+    Txn, TxnOp, merge_replica_info,
     router::{Router, tokens::SessionTokens},
-    supports,
     target::Target,
-    txn::{EntryLoader, cross_slot, require_hashes, resolve, unsupported},
-    wait_for_feature, with_leaderless,
+    txn::{cross_slot, resolve},
+    with_leaderless,
 };
 use crate::{
     error::Error,
@@ -85,7 +81,6 @@ part! {
         rules: CurrentRules,
         refresher: Arc<Refresher>,
         pauses: Arc<WritePauses>,
-        loader: Arc<EntryLoader>,
         purges: Arc<Purges>,
     }
 }
@@ -113,9 +108,7 @@ impl WritePath {
             Box::pin(calls.flush_keys(keys, deadline)).await;
         }
         let variants = variants::of_batch(&mutations, &rules);
-        let mut results = if self.needs_leader_policies(&mutations, &rules)
-            || mutations.iter().any(|write| self.needs_emulation(write))
-        {
+        let mut results = if self.needs_leader_policies(&mutations, &rules) {
             Box::pin(self.write_each(mutations, order, &rules, deadline)).await
         } else {
             self.commit(mutations, &rules, deadline).await
@@ -127,11 +120,9 @@ impl WritePath {
     }
 
     /// Returns the shard of a mutation that can join a batch without delaying it. Other mutations span
-    /// all shards, or wait for a cluster's older members.
+    /// all shards.
     pub(crate) fn batching_shard(&self, mutation: &Mutation) -> Option<ShardId> {
-        let route = self.router.route(mutation.key()?)?;
-        // Batched forwarding came with the same feature level as Touch.
-        supports(route, Replica::can_touch).then(|| route.shard())
+        self.router.route(mutation.key()?).map(Route::shard)
     }
 
     pub(super) async fn write_one<T: From<WriteResult>>(
@@ -155,23 +146,8 @@ impl WritePath {
             shard_capacity: mutations.len(),
             ..WritePlan::default()
         };
-        let upgrade_deadline = deadline.at_most(FEATURE_LEVEL_TIMEOUT);
         for (index, mutation) in mutations.into_iter().enumerate() {
-            let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
-            let result = match mutation {
-                // Building the general future costs more than checking a Set.
-                Mutation::Set(set) | Mutation::SetKeepingTtl(set)
-                    if set.content_type != redis_hash::CONTENT_TYPE =>
-                {
-                    let set = self.set_command(set, keeps_ttl, rules);
-                    set.map(|(route, op, request_id)| plan.push(route, index, op, request_id))
-                }
-                other => {
-                    self.plan(&mut plan, index, other, rules, &upgrade_deadline)
-                        .await
-                }
-            };
-            if let Err(error) = result {
+            if let Err(error) = self.plan(&mut plan, index, mutation, rules) {
                 results[index] = Some(Err(error.not_applied()));
             }
         }
@@ -206,24 +182,17 @@ impl WritePath {
         results.into_iter().map(single_result).collect()
     }
 
-    /// Validates a mutation and adds its commands to the plan. Waits only if the cluster's feature level
-    /// is too low for it.
-    async fn plan<'a>(
+    /// Validates a mutation and adds its commands to the plan.
+    fn plan<'a>(
         &'a self,
         plan: &mut WritePlan<'a>,
         index: usize,
         mutation: Mutation,
         rules: &Rules,
-        upgrade_deadline: &Deadline,
     ) -> Result<(), Error> {
-        let keeps_ttl = matches!(mutation, Mutation::SetKeepingTtl(_));
         let (target, request_id, deletes) = match mutation {
-            Mutation::Set(request) | Mutation::SetKeepingTtl(request) => {
-                let is_hash = request.content_type == redis_hash::CONTENT_TYPE;
-                let (route, op, request_id) = self.set_command(request, keeps_ttl, rules)?;
-                if is_hash {
-                    Box::pin(require_hashes(route, upgrade_deadline)).await?;
-                }
+            Mutation::Set(request) => {
+                let (route, op, request_id) = self.set_command(request, rules)?;
                 plan.push(route, index, op, request_id);
                 return Ok(());
             }
@@ -232,20 +201,11 @@ impl WritePath {
                 let touch = CheckedTouch::check(request)?;
                 let route = self.router.route_of(touch.key())?;
                 let policy = rules.policy(touch.key());
-                if !wait_for_feature(|| supports(route, Replica::can_touch), upgrade_deadline).await
-                {
-                    let message = "a cluster member runs a version that does not support Touch; upgrade every member first";
-                    return Err(Error::new(reason::MEMBERSHIP, message));
-                }
                 let touch = touch.into_touch(policy, self.router.time_of(route), rand::random());
                 plan.push(route, index, Op::Touch(touch), request_id);
                 return Ok(());
             }
-            Mutation::Txn(txn) => {
-                return self
-                    .plan_txn(plan, index, *txn, rules, upgrade_deadline)
-                    .await;
-            }
+            Mutation::Txn(txn) => return self.plan_txn(plan, index, *txn, rules),
             Mutation::Delete(delete) => (Target::try_from(delete.target)?, delete.request_id, true),
             Mutation::Invalidate(request) => {
                 (Target::try_from(request.target)?, request.request_id, false)
@@ -265,7 +225,6 @@ impl WritePath {
             }
             Target::Many(scope) => {
                 let routes = self.router.data_routes()?;
-                require_barriers(routes, upgrade_deadline).await?;
                 let scope = Some(scope.into());
                 let op = Op::AddBarrier(AddBarrier { scope, deletes });
                 for route in routes {
@@ -281,7 +240,6 @@ impl WritePath {
     fn set_command(
         &self,
         mut request: v1::SetRequest,
-        keeps_ttl: bool,
         rules: &Rules,
     ) -> Result<(&Route, Op, Option<v1::RequestId>), Error> {
         let request_id = check_request_id(request.request_id.take())?;
@@ -291,41 +249,28 @@ impl WritePath {
         let policy = rules.timing();
         let (now, random) =
             policy.map_or((0, 0.0), |_| (self.router.time_of(route), rand::random()));
-        let mut set = set.into_set(rules, now, random)?;
-        set.keep_ttl = keeps_ttl;
+        let set = set.into_set(rules, now, random)?;
         Ok((route, Op::Set(set), request_id))
     }
 
-    async fn plan_txn<'a>(
+    fn plan_txn<'a>(
         &'a self,
         plan: &mut WritePlan<'a>,
         index: usize,
         mut txn: Txn,
         rules: &Rules,
-        upgrade_deadline: &Deadline,
     ) -> Result<(), Error> {
         let request_id = check_request_id(txn.request_id.take())?;
         let first = txn.keys().next().ok_or_else(|| {
             Error::field("then", "at least one comparison or operation is required")
         })?;
         let route = self.router.route_of(first)?;
-        let (is_one_slot, writes_hash) =
-            (self.router.can_combine_keys(txn.keys()), txn.writes_hash());
+        let is_one_slot = self.router.can_combine_keys(txn.keys());
         plan.note_invalidations(index, &txn, rules);
         // An invalid key is reported as such, although it has a slot of its own.
-        let mut command = resolve::command(txn, rules, self.router.time_of(route))?;
+        let command = resolve::command(txn, rules, self.router.time_of(route))?;
         if !is_one_slot {
             return Err(cross_slot());
-        }
-        if writes_hash {
-            require_hashes(route, upgrade_deadline).await?;
-        }
-        let can_txn = || supports(route, Replica::can_txn);
-        if !can_txn() && !wait_for_feature(can_txn, upgrade_deadline).await {
-            return Err(unsupported());
-        }
-        if let Some(replica) = route.local() {
-            resolve::fit_to_level(&mut command, replica.feature_level());
         }
         plan.push(route, index, Op::Txn(command), request_id);
         Ok(())

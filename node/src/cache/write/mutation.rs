@@ -13,9 +13,6 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum Mutation {
     Set(v1::SetRequest),
-    /// Keeps the expiry that the key has when the write is applied. The request's own times are used
-    /// for an absent key, and below feature level 8.
-    SetKeepingTtl(v1::SetRequest),
     Touch(v1::TouchRequest),
     Delete(v1::DeleteRequest),
     Invalidate(v1::InvalidateRequest),
@@ -38,7 +35,7 @@ pub(crate) struct WriteResult {
 macro_rules! with_request {
     ($mutation:expr, $request:ident => $body:expr) => {
         match $mutation {
-            Mutation::Set($request) | Mutation::SetKeepingTtl($request) => $body,
+            Mutation::Set($request) => $body,
             Mutation::Touch($request) => $body,
             Mutation::Delete($request) => $body,
             Mutation::Invalidate($request) => $body,
@@ -50,7 +47,7 @@ macro_rules! with_request {
 impl Mutation {
     pub(crate) fn method(&self) -> &'static Method {
         match self {
-            Self::Set(_) | Self::SetKeepingTtl(_) => Method::SET,
+            Self::Set(_) => Method::SET,
             Self::Touch(_) => Method::TOUCH,
             Self::Delete(_) => Method::DELETE,
             Self::Invalidate(_) => Method::INVALIDATE,
@@ -64,7 +61,6 @@ impl Mutation {
         use v1::{delete_request::Target as Delete, invalidate_request::Target as Invalidate};
         match self {
             Self::Set(v1::SetRequest { key, .. })
-            | Self::SetKeepingTtl(v1::SetRequest { key, .. })
             | Self::Touch(v1::TouchRequest { key, .. })
             | Self::Delete(v1::DeleteRequest {
                 target: Some(Delete::Key(key)),
@@ -81,7 +77,7 @@ impl Mutation {
 
     pub(crate) fn value_len(&self) -> usize {
         match self {
-            Self::Set(set) | Self::SetKeepingTtl(set) => set.value.len(),
+            Self::Set(set) => set.value.len(),
             Self::Txn(txn) => txn.encoded_len(),
             _ => 0,
         }

@@ -156,15 +156,13 @@ impl CheckedSet {
         }))
     }
 
-    /// Builds the command that completes a lease with "not found", which has no stale windows. Unless
-    /// the shard `has_negatives`, it stores an expired value, so that the old one is gone.
+    /// Builds the command that completes a lease with "not found", which has no stale windows.
     pub(crate) fn into_not_found(
         self,
         lease_id: u64,
         rules: &Rules,
         random: f64,
         took: Duration,
-        has_negatives: bool,
     ) -> Op {
         let mut policy = rules.leased(&self.key).clone();
         if let Freshness::Ttl(ttl) = self.times.freshness {
@@ -179,8 +177,7 @@ impl CheckedSet {
                 stale_while_revalidate_ms: 0,
                 ..policy.negative_lifetime(random, took)
             }),
-            expires_at_ms: (!has_negatives).then_some(0),
-            is_negative: has_negatives,
+            is_negative: true,
             ..Default::default()
         })
     }

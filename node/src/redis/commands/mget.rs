@@ -78,11 +78,8 @@ pub(super) async fn read(
     let results = read_batches(session, &keys, with_values).await?;
     // Each batch is atomic, but a transaction may have been applied between two of them.
     let is_atomic = mark.is_some_and(|mark| mark.is_undisturbed());
-    let fits_one_txn = || {
-        keys.len() <= REDIS_TXN_ITEMS_MAX
-            && resp.cache.router().supports_txn()
-            && resp.cache.router().can_combine_keys(&keys)
-    };
+    let fits_one_txn =
+        || keys.len() <= REDIS_TXN_ITEMS_MAX && resp.cache.router().can_combine_keys(&keys);
     if is_atomic || !fits_one_txn() {
         return Ok(results);
     }

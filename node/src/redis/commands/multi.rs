@@ -22,7 +22,7 @@ use crate::{
     error::{Code, Error},
     redis::{
         input::{SMALL_BYTES, WORD_BYTES},
-        keyspace,
+        numbers,
         plan::{Plan, stored_key},
         reply::{CommandError, Reply},
         script::Step,
@@ -188,7 +188,7 @@ impl Transaction {
         }
     }
 
-    /// Queues SELECT, which may have to wait for its database.
+    /// Queues SELECT.
     pub(super) async fn enqueue_select(
         &mut self,
         session: &mut Session,
@@ -196,8 +196,8 @@ impl Transaction {
         words: Vec<Bytes>,
     ) -> Reply {
         let queue = self.queue.get_or_insert_default();
-        let selected = queue.select(session, &words[1..]).await;
-        match selected.and_then(|reply| self.push(spec, words, Some(Step::Reply(reply)))) {
+        let reply = queue.select(&words[1..]);
+        match self.push(spec, words, Some(Step::Reply(reply))) {
             Ok(()) => self.reserve(session).await,
             Err(reply) => self.abort(reply),
         }
@@ -319,14 +319,17 @@ impl Transaction {
 
 impl Queue {
     /// Changes the database of the commands that follow, and returns the reply of SELECT.
-    async fn select(&mut self, session: &mut Session, arguments: &[Bytes]) -> Result<Reply, Reply> {
-        let current = std::mem::replace(&mut session.database, self.database);
-        let selected = Box::pin(keyspace::answer(session, b"SELECT", arguments)).await;
-        self.database = std::mem::replace(&mut session.database, current);
+    fn select(&mut self, arguments: &[Bytes]) -> Reply {
+        let selected = match arguments {
+            [index] => numbers::database(index),
+            _ => Err(CommandError::Arguments),
+        };
         match selected {
-            // The database exists but is unavailable, so the next commands would use the wrong one.
-            Err(CommandError::Api(error)) => Err(error.into()),
-            selected => Ok(selected.unwrap_or_else(|error| error.into_reply(b"SELECT"))),
+            Ok(database) => {
+                self.database = database;
+                Reply::OK
+            }
+            Err(error) => error.into_reply(b"SELECT"),
         }
     }
 

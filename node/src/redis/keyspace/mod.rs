@@ -26,7 +26,7 @@ pub(super) async fn answer(
 ) -> Result<Reply, CommandError> {
     match (name, arguments) {
         (b"SELECT", [index]) => {
-            session.database = select(session, index).await?;
+            session.database = numbers::database(index)?;
             Ok(Reply::OK)
         }
         (b"FLUSHDB" | b"FLUSHALL", options) => {
@@ -40,19 +40,6 @@ pub(super) async fn answer(
         (b"DBSIZE", []) => Box::pin(size(session)).await,
         _ => Err(CommandError::Arguments),
     }
-}
-
-/// Returns the database that SELECT names, once the cluster can serve it.
-pub(super) async fn select(session: &mut Session, index: &[u8]) -> Result<Database, CommandError> {
-    let database = numbers::database(index)?;
-    if database != Database::DEFAULT {
-        let cache = &session.resp.cache;
-        let supported = cache.router().wait_for_txn_support(&session.deadline).await;
-        // Some libraries ignore this error, and would go on to write to the wrong database.
-        session.is_closing |= supported.is_err();
-        supported?;
-    }
-    Ok(database)
 }
 
 /// Both modes behave alike: the keys disappear at once, and their space is freed in the background.

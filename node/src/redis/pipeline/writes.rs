@@ -281,9 +281,6 @@ fn overtaking_steps(steps: &[Step]) -> usize {
 /// must be among the first `overtaking` steps, and must not overtake a read that can.
 fn logged_steps(cache: &Cache, steps: &[Step], overtaking: usize) -> usize {
     let router = cache.router();
-    if !router.supports_txn() {
-        return 0;
-    }
     let shard_of = |key: &Bytes| router.route(key).map(|route| route.shard());
     let shard = steps.iter().flat_map(Step::keys).next().and_then(shard_of);
     let mut has_logged_read = false;

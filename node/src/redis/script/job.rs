@@ -139,7 +139,10 @@ pub(super) async fn run(
     steps: Vec<JobStep>,
 ) -> JobResult {
     let (resp, mut deadline) = (session.resp.clone(), session.deadline.clone());
-    resp.cache.router().wait_for_txn_support(&deadline).await?;
+    resp.cache
+        .router()
+        .require_peers()
+        .map_err(Error::not_applied)?;
     let (job, mut events) = Job::new(session, watches, steps);
     let control = job.control.clone();
     let place = queue::submit(&resp, job)?;

@@ -246,7 +246,7 @@ async fn call(
     let mut unsynced = sync.unsynced.lock();
     let state = match &result {
         Ok(response) if response.flushed_at_ms >= cache.flushed_at() => None,
-        // The member runs an older release, or has no Redis listener.
+        // The member has no Redis listener.
         Err(CallError::Refused(status)) if status.code() == tonic::Code::Unimplemented => None,
         Err(error) if matches!(error, CallError::Timeout) || deadline.has_passed() => {
             Some(PeerState::Silent)

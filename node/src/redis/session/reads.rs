@@ -323,7 +323,7 @@ async fn read_locally(
     deadline: &Deadline,
 ) -> Result<Option<(TxnOutcome, Token)>, Error> {
     let is_far_behind = |key: &Bytes| cache.tokens().is_far_behind(key, &token);
-    if keys.first().is_some_and(is_far_behind) && cache.router().supports_txn() {
+    if keys.first().is_some_and(is_far_behind) {
         return Ok(None);
     }
     for _ in 0..LOCAL_ATTEMPTS {

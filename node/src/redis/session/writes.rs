@@ -122,7 +122,7 @@ impl Session {
         results: &mut [CommandWrites],
     ) {
         let resp = self.resp.clone();
-        let count = batch_length(&resp.cache, queue);
+        let count = queue.len().min(BATCH_WRITES_MAX);
         let mut acquire = std::pin::pin!(resp.write_slots.acquire_many(count as u32));
         // Waiting behind batches that commit costs no time. In an outage, the writes go on without
         // slots after their deadline, only to fail at once.
@@ -223,8 +223,8 @@ pub(super) fn results_too_large() -> Error {
     Error::too_large("transaction", message).not_applied()
 }
 
-/// Returns the mutations of one command. A plain Set, Delete or Touch needs no transaction, and so
-/// works at every feature level. MSET and DEL are split if their keys cannot form one.
+/// Returns the mutations of one command. A plain Set, Delete or Touch needs no transaction.
+/// MSET and DEL are split if their keys cannot form one.
 fn mutations_of(cache: &Cache, ops: Vec<TxnOp>) -> Vec<Mutation> {
     if ops.len() <= 1 || ops.iter().all(is_plain) && !fits_one_txn(cache, &ops) {
         ops.into_iter().map(mutation_of).collect()
@@ -254,7 +254,6 @@ fn fits_one_txn(cache: &Cache, ops: &[TxnOp]) -> bool {
     });
     ops.len() <= REDIS_TXN_ITEMS_MAX
         && keys().map(Bytes::len).chain(values).sum::<usize>() <= TXN_BYTES_MAX
-        && cache.router().supports_txn()
         && cache.router().can_combine_keys(keys())
 }
 
@@ -276,16 +275,6 @@ fn txn_of(ops: Vec<TxnOp>) -> Mutation {
         continue_on_error: true,
         ..Txn::default()
     }))
-}
-
-/// Returns how many of the queued mutations may share a batch and its deadline. A cluster that does
-/// not support transactions yet takes a round trip for each, so each is a batch of its own.
-fn batch_length(cache: &Cache, queue: &VecDeque<(usize, Mutation)>) -> usize {
-    let mut mutations = queue.iter().take(BATCH_WRITES_MAX);
-    match mutations.position(|(_, mutation)| matches!(mutation, Mutation::Txn(_))) {
-        Some(first) if !cache.router().supports_txn() => first.max(1),
-        _ => queue.len().min(BATCH_WRITES_MAX),
-    }
 }
 
 /// Formats the results of a command's mutations, which are one transaction or plain writes.

@@ -49,8 +49,8 @@ pub trait Host {
     /// Decides whether the node refuses the Raft messages of shard 0, so that its map falls behind.
     fn refuses_first_shard(&self) -> bool;
 
-    /// Counts a peer's call, and decides whether the node implements its method.
-    fn accepts_call(&self, method: &'static str) -> bool;
+    /// Counts a peer's call.
+    fn count_call(&self, method: &'static str);
 }
 
 /// A membership entry of a Raft group.

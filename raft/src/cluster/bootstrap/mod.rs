@@ -23,7 +23,7 @@ use std::{
 };
 
 use holdfast_proto::{
-    Feature, SlotRule,
+    SlotRule, feature_level,
     peer::{
         AcceptRequest, ClusterRecord, Formation, HelloRequest, JoinRequest, Joined, Member,
         NodeState, join_response,
@@ -58,8 +58,6 @@ pub(crate) struct Bootstrap {
     /// including this one.
     sees: Mutex<BTreeSet<u64>>,
     history: Mutex<History>,
-    /// The feature level that each discovered node supports, by incarnation.
-    levels: Mutex<BTreeMap<u64, u32>>,
     /// The address of a formed cluster to which an operator's `AddMember` invited this node.
     invited_by: Mutex<Option<String>>,
     /// The error from one address that did not respond in the last round.
@@ -79,7 +77,6 @@ impl Bootstrap {
             local,
             sees: Mutex::default(),
             history: Mutex::default(),
-            levels: Mutex::default(),
             invited_by: Mutex::default(),
             silent: Mutex::default(),
             last_asked: Mutex::default(),
@@ -110,14 +107,6 @@ impl Bootstrap {
         }
     }
 
-    /// Returns the highest feature level that all founders advertise, or 0 unless this process has met
-    /// them all. The shards of a new cluster start at that level.
-    pub(crate) fn founding_level(&self, formation: &Formation) -> u32 {
-        let (founders, levels) = (formation.members.iter(), self.levels.lock());
-        let level_of = |founder: &Member| levels.get(&founder.incarnation).copied();
-        founders.map(level_of).min().flatten().unwrap_or(0)
-    }
-
     async fn discover(&self) -> Vec<DiscoveredNode> {
         let invited = self.invited_by.lock().clone();
         let mut names = self.local.seeds();
@@ -128,14 +117,6 @@ impl Bootstrap {
         let (mut met, silent) = discovery::all(&self.local, names).await;
         *self.silent.lock() = silent;
         self.history.lock().record(&met);
-        let own = (
-            self.local.identity().incarnation(),
-            self.local.feature_limit().advertised(),
-        );
-        let levels = met
-            .iter()
-            .map(|it| (it.incarnation(), it.hello.feature_level));
-        self.levels.lock().extend(levels.chain([own]));
         match succession::successor(&self.local) {
             // `sees` stays empty, so no proposal can include this node.
             Some(successor) => met.retain(|met| met.hello.cluster_id == successor.cluster_id),
@@ -172,8 +153,7 @@ impl Bootstrap {
             match rules::decide(&self.mine(), met, &accepted) {
                 BootstrapStep::Join(address) => return Ok(self.join(address, met).await),
                 BootstrapStep::Propose(members) => {
-                    let now = epoch::at(self.local.clock().wall_ms());
-                    if !self.propose(members, rules::epoch(met, now))? {
+                    if !self.propose(members, met)? {
                         return Ok(None);
                     }
                 }
@@ -194,7 +174,8 @@ impl Bootstrap {
         }
     }
 
-    fn propose(&self, members: Vec<Member>, epoch: u64) -> io::Result<bool> {
+    fn propose(&self, members: Vec<Member>, met: &[DiscoveredNode]) -> io::Result<bool> {
+        let epoch = epoch::at(self.local.clock().wall_ms());
         let slot_rule = self.local.configured_slot_rule();
         let formation = Formation {
             cluster_id: random_cluster_id(),
@@ -202,6 +183,7 @@ impl Bootstrap {
             shards: self.local.options().shards,
             placement: *self.local.configured_placement().lock(),
             epoch,
+            first_revision: rules::first_revision(met, epoch),
             hash_tags: slot_rule.uses_hash_tags(),
             redis_slots: slot_rule == SlotRule::Redis,
         };
@@ -315,7 +297,7 @@ impl Bootstrap {
         let request = JoinRequest {
             member: Some(self.local.myself()),
             supports_hash_tags: true,
-            feature_level: Feature::LATEST_LEVEL,
+            feature_level: feature_level::LATEST,
         };
         let deadline = self.local.clock().deadline(JOIN_TIMEOUT);
         let links = &self.local.options().peer_links;

@@ -10,9 +10,11 @@
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use holdfast_proto::{
-    SlotRule,
+    Revision, SlotRule,
     peer::{Formation, HelloResponse, Member, NodeState, PlacementSettings},
 };
+
+use crate::transport::feature_limit::why_too_old;
 
 const SLOT_RULES_DIFFER: &str = "`cluster.slot_rule` differs between the nodes";
 const PLACEMENTS_DIFFER: &str =
@@ -137,12 +139,15 @@ fn sees(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
     sees
 }
 
-/// Returns the nodes with which this one would form a cluster, to report to the others. An older
-/// version does not notice a setting that it lacks, but proposes nothing until all report it.
+/// Returns the nodes with which this one would form a cluster, to report to the others. No node
+/// proposes a formation until all its members report the same.
 pub(super) fn candidates(mine: &LocalState, met: &[DiscoveredNode]) -> BTreeSet<u64> {
     let mut candidates = sees(mine, met);
-    let differs =
-        |met: &&DiscoveredNode| has_other_slot_rule(mine, met) || has_other_placement(mine, met);
+    let differs = |met: &&DiscoveredNode| {
+        why_too_old(&met.hello).is_some()
+            || has_other_slot_rule(mine, met)
+            || has_other_placement(mine, met)
+    };
     for other in met.iter().filter(differs) {
         candidates.remove(&other.incarnation());
     }
@@ -166,16 +171,25 @@ pub(super) fn decide(
         }
         return finish(mine, formation, met, just_accepted);
     }
+    let joinable = |met: &&DiscoveredNode| formed(met) && why_too_old(&met.hello).is_none();
     // Try a node that refuses this one only if all of them do.
-    let willing = |met: &&DiscoveredNode| formed(met) && met.hello.refusal.is_empty();
-    match met.iter().find(willing).or_else(|| met.iter().find(formed)) {
-        Some(met) => BootstrapStep::Join(met.address),
+    let willing = |met: &&DiscoveredNode| joinable(met) && met.hello.refusal.is_empty();
+    if let Some(met) = met
+        .iter()
+        .find(willing)
+        .or_else(|| met.iter().find(joinable))
+    {
+        return BootstrapStep::Join(met.address);
+    }
+    // Ignoring such a node could make a second cluster.
+    match met.iter().find_map(|met| why_too_old(&met.hello)) {
+        Some(why) => BootstrapStep::Wait(why),
         None => form(mine, met),
     }
 }
 
 /// Returns true if waiting cannot help: there is a foreign cluster, there are more empty nodes than
-/// expected, another node has this node's name, or the slot rules or placements differ.
+/// expected, another node has this node's name or is too old, or the slot rules or placements differ.
 pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> bool {
     if let Some(formation) = &mine.accepted {
         return met.iter().any(|met| {
@@ -185,16 +199,15 @@ pub(super) fn is_misconfigured(mine: &LocalState, met: &[DiscoveredNode]) -> boo
     let mut others = met.iter().filter_map(DiscoveredNode::member);
     sees(mine, met).len() > mine.expect as usize
         || others.any(|other| other.name == mine.member.name)
+        || met.iter().any(|met| why_too_old(&met.hello).is_some())
         || met.iter().any(|met| has_other_slot_rule(mine, met))
         || met.iter().any(|met| has_other_placement(mine, met))
 }
 
-/// Versions without a rule never report it, so they cannot take part in such a formation.
 fn has_other_slot_rule(mine: &LocalState, met: &DiscoveredNode) -> bool {
     met.can_bootstrap() && met.hello.slot_rule() != mine.slot_rule
 }
 
-/// Versions without placement never report it, so they cannot take part in such a formation.
 fn has_other_placement(mine: &LocalState, met: &DiscoveredNode) -> bool {
     met.can_bootstrap() && met.hello.placement != mine.placement
 }
@@ -280,11 +293,15 @@ fn numbered(mut members: Vec<Member>) -> Vec<Member> {
     members
 }
 
-/// Returns the epoch for a new cluster. Nodes that predate feature levels are always in epoch 1 and
-/// refuse peers in any other.
-pub(super) fn epoch(met: &[DiscoveredNode], now: u64) -> u64 {
-    let knows = |met: &DiscoveredNode| met.hello.feature_level > 0;
-    if met.iter().all(knows) { now } else { 1 }
+/// Returns the revision at which a cluster that forms in `epoch` begins. A founder of release 0.1.4
+/// begins at 0 in any case, so the others then must too.
+pub(super) fn first_revision(met: &[DiscoveredNode], epoch: u64) -> Revision {
+    let mut founders = met.iter().filter(|met| met.can_bootstrap());
+    if founders.all(|met| met.hello.supports_first_revision) {
+        epoch
+    } else {
+        0
+    }
 }
 
 /// Decides the next step once this node has accepted a formation.
@@ -313,8 +330,6 @@ fn finish(
     }
     let to_ask: Vec<(u64, SocketAddr)> = of_formation
         .filter(|met| met.hello.state() == NodeState::Empty)
-        // A node that was downgraded since the proposal would accept it without its rule.
-        .filter(|met| met.hello.feature_level >= formation.slot_rule().required_level())
         .map(|met| (met.incarnation(), met.address))
         .filter(|(incarnation, _)| !accepted.contains(incarnation))
         .collect();
@@ -413,6 +428,7 @@ mod tests {
                 state: state.into(),
                 expect: 3,
                 sees: sees.to_vec(),
+                supported_feature_level: holdfast_proto::feature_level::FLOOR,
                 ..Default::default()
             },
         }
@@ -482,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn redis_rule_forms_with_no_other_rule_or_older_node() {
+    fn redis_rule_forms_with_no_other_rule() {
         let redis = LocalState {
             slot_rule: SlotRule::Redis,
             ..mine(1)
@@ -492,30 +508,28 @@ mod tests {
             other.hello.hash_tags = true;
         }
         others[0].hello.redis_slots = true;
-        others[0].hello.feature_level = 16;
         assert!(waits(next(&redis, &others)).contains(SLOT_RULES_DIFFER));
         assert_eq!(candidates(&redis, &others), BTreeSet::from([1, 2]));
+    }
 
-        let proposer = LocalState {
-            accepted: Some(Formation {
-                redis_slots: true,
-                ..formation(&ALL)
-            }),
-            ..redis
-        };
-        match next(&proposer, &others) {
-            BootstrapStep::RequestAccept { nodes, .. } => assert_eq!(nodes, [(2, address(2))]),
-            other => panic!("{other:?}"),
+    #[test]
+    fn node_below_the_floor_is_neither_joined_nor_ignored() {
+        for state in [NodeState::Empty, NodeState::Formed] {
+            let mut others = [met(2, NodeState::Empty, &ALL), met(3, state, &ALL)];
+            others[1].hello.supported_feature_level = 0;
+            assert!(waits(next(&mine(1), &others)).contains("`n3` runs a release"));
+            assert!(is_misconfigured(&mine(1), &others));
+            assert_eq!(candidates(&mine(1), &others), BTreeSet::from([1, 2]));
         }
     }
 
     #[test]
-    fn older_node_forces_the_first_epoch() {
+    fn revisions_follow_the_clock_only_if_all_founders_can() {
         let mut others = [2, 3].map(|incarnation| met(incarnation, NodeState::Empty, &ALL));
-        others[0].hello.feature_level = 4;
-        assert_eq!(epoch(&others, 1_800_000_000), 1);
-        others[1].hello.feature_level = 4;
-        assert_eq!(epoch(&others, 1_800_000_000), 1_800_000_000);
+        others[0].hello.supports_first_revision = true;
+        assert_eq!(first_revision(&others, 77), 0);
+        others[1].hello.supports_first_revision = true;
+        assert_eq!(first_revision(&others, 77), 77);
     }
 
     #[test]

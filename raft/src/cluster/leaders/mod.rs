@@ -24,6 +24,7 @@ use crate::{
     },
     consensus::election::timeouts::is_slower,
     replica::Replica,
+    replica::first_state,
     runtime::{clock::Deadline, task::every},
     transport::{Peers, reachability::CutOffBounds},
 };
@@ -67,7 +68,7 @@ impl LeaderBalancer {
         for group in self.local.held().iter() {
             let preferred = order.of_shard(group.shard()).first().copied();
             let yields = shards > 1
-                && group.log_last_index() == 0
+                && group.log_last_index() <= first_state::LAST_ENTRY.index
                 && preferred.is_some_and(|voter| voter != group.node_id());
             if yields {
                 group.campaign().hold_back(later);

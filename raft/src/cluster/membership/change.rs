@@ -7,7 +7,6 @@ use std::{
 };
 
 use futures::future::join_all;
-use holdfast_proto::{Feature, peer::HelloResponse};
 use holdfast_proto::{
     ShardId,
     peer::{
@@ -170,7 +169,7 @@ impl ChangeCoordinator {
                 "the node at {peer_address} belongs to another cluster"
             )));
         }
-        if let Some(why) = self.local.why_too_old(supported_level(&answer)) {
+        if let Some(why) = self.local.why_too_old(answer.supported_feature_level) {
             return Err(ChangeError::Refused(why));
         }
         if let Some(why) = self.local.why_needs_disk(&found) {
@@ -184,19 +183,6 @@ impl ChangeCoordinator {
             peers.roster().meet(&found, answer.session);
         }
         Ok(self.run(0, MemberChange::Add(found)).await?.id)
-    }
-
-    /// Returns the reason why a node that asks to join is too old for the cluster, if any. Below level 16 its
-    /// request names no `level`, so it is asked.
-    pub(crate) async fn why_too_old(&self, member: &Member, level: u32) -> Option<String> {
-        if level > 0 {
-            return self.local.why_too_old(level);
-        }
-        let address = &member.peer_address;
-        let hello = discovery::greet(&self.local, address, GREETING_TIMEOUT).await;
-        let highest_unnamed = Feature::RedisSlots.level() - 1;
-        self.local
-            .why_too_old(hello.as_ref().map_or(highest_unnamed, supported_level))
     }
 
     /// Asks a node to drain and stop.
@@ -309,14 +295,6 @@ impl ChangeCoordinator {
             }
         }
     }
-}
-
-/// Returns the feature level of a node's release. The first release, of level 1, names none.
-fn supported_level(hello: &HelloResponse) -> u32 {
-    hello
-        .supported_feature_level
-        .max(hello.feature_level)
-        .max(1)
 }
 
 async fn ask_leader(
@@ -604,12 +582,9 @@ impl ChangeCoordinator {
         };
         // Shard 0 comes first, because its refusal names the usual cause.
         affected.iter().take(1).try_for_each(keeps_quorum)?;
-        if holders::reports_data(first) {
-            reports.retain(|id, _| stays(id) && first.voters().contains(id));
-            let shards = groups.iter().map(|it| it.shard());
-            rules::keeps_every_shard(shards, &reports, &member.name)
-                .map_err(ChangeError::Refused)?;
-        }
+        reports.retain(|id, _| stays(id) && first.voters().contains(id));
+        let shards = groups.iter().map(|it| it.shard());
+        rules::keeps_every_shard(shards, &reports, &member.name).map_err(ChangeError::Refused)?;
         affected.iter().try_for_each(keeps_quorum)
     }
 

@@ -30,7 +30,7 @@ use crate::{
     },
     replica::{ReadRequirement, Replica},
     runtime::task::{blocking_io, every, until_next},
-    transport::Peers,
+    transport::{Peers, feature_limit::why_too_old},
 };
 
 /// How often to check for members that are due a `Hello` while a handshake is incomplete.
@@ -202,6 +202,9 @@ impl HelloExchange {
             }
             return;
         }
+        if is_refused_as_old(peers, &answer) {
+            return;
+        }
         if let Some(newer) = &answer.roster {
             roster.learn(newer);
         }
@@ -329,8 +332,9 @@ impl HelloExchange {
         if roster.session(member.id) == Some(session) && known == member {
             return HelloVerdict::member();
         }
-        let at_known_address = self.session_at(&known.peer_address, member).await;
-        if let Some(other) = at_known_address.filter(|&other| other != session) {
+        let mut found = self.process_at(&known.peer_address, member).await;
+        let session_of = |found: &Option<HelloResponse>| found.as_ref().map(|hello| hello.session);
+        if let Some(other) = session_of(&found).filter(|&other| other != session) {
             // Keep talking to the process at the known address, wherever it was last seen.
             roster.meet(known, other);
             let reason = format!(
@@ -339,9 +343,9 @@ impl HelloExchange {
             );
             return HelloVerdict::new(Standing::Copy, reason);
         }
-        if known.peer_address != member.peer_address && at_known_address.is_none() {
-            let at_new_address = self.session_at(&member.peer_address, member).await;
-            if at_new_address != Some(session) {
+        if known.peer_address != member.peer_address && found.is_none() {
+            found = self.process_at(&member.peer_address, member).await;
+            if session_of(&found) != Some(session) {
                 return HelloVerdict::new(
                     Standing::Unspecified,
                     format!("it does not respond at {}", member.peer_address),
@@ -354,15 +358,37 @@ impl HelloExchange {
                 "a member's address changed"
             );
         }
+        // Only a response names the sender's feature level. An older release may be a member as long as
+        // the data is below the floor, and this node must not win its vote.
+        let may_be_too_old = match &found {
+            Some(hello) => is_refused_as_old(peers, hello),
+            None => self
+                .local
+                .serving()
+                .iter()
+                .any(|replica| replica.awaits_floor()),
+        };
+        if may_be_too_old {
+            return HelloVerdict::new(Standing::Unspecified, "its release may be too old");
+        }
         HelloVerdict::member()
     }
 
-    /// Returns the session of the member's process that responds at `address`.
-    async fn session_at(&self, address: &str, member: &Member) -> Option<u64> {
+    /// Returns the response of the member's process at `address`.
+    async fn process_at(&self, address: &str, member: &Member) -> Option<HelloResponse> {
         let answer = discovery::probe(&self.local, address, HELLO_TIMEOUT).await?;
-        let found = answer.self_?;
-        (found.id == member.id && found.incarnation == member.incarnation).then_some(answer.session)
+        let found = answer.self_.as_ref()?;
+        (found.id == member.id && found.incarnation == member.incarnation).then_some(answer)
     }
+}
+
+/// Returns true, and logs why, if a member's release is too old for a handshake.
+fn is_refused_as_old(peers: &Peers, hello: &HelloResponse) -> bool {
+    let refusal = why_too_old(hello);
+    if let Some(refusal) = refusal.as_ref().filter(|refusal| peers.is_news(refusal)) {
+        tracing::error!(%refusal, "a peer was refused");
+    }
+    refusal.is_some()
 }
 
 /// Checks this node's own replicas, because the verdict is final: a roster learned from a peer drops a

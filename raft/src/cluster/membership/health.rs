@@ -92,6 +92,9 @@ fn of_replica(
         let text = format!("it has not caught up with shard {shard} since it joined");
         return Some(NodeProblem::new(ProblemKind::CatchingUp, text));
     }
+    if let Some(why) = replica.why_awaiting_floor() {
+        return Some(NodeProblem::new(ProblemKind::CatchingUp, why));
+    }
     let (applied, last) = (replica.applied().index, replica.log_last_index());
     let me = opened.peers.identity().node_id;
     let stuck_for = local.progress().stuck_for(shard, me, applied, last, now);

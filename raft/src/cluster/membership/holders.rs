@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use holdfast_proto::{
-    Feature, ShardId,
+    ShardId,
     peer::{ReportRequest, ReportResponse, ShardMap, ShardReport},
 };
 
@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{
     cluster::local::{LocalNode, OpenReplicas},
-    replica::Replica,
     storage::copies::HolderCount,
 };
 
@@ -52,7 +51,7 @@ pub(super) async fn has_its_shards(opened: &OpenReplicas, member: u64) -> bool {
     let has = |report: &ShardReport| {
         let own = applied.get(&report.shard).copied().unwrap_or(0);
         let is_current = !is_behind(own.saturating_sub(report.applied_index));
-        report.is_arriving || (is_current && (report.holds_data || !reports_data(first)))
+        report.is_arriving || (is_current && report.holds_data)
     };
     let request = ReportRequest {
         routes_only: true,
@@ -63,11 +62,6 @@ pub(super) async fn has_its_shards(opened: &OpenReplicas, member: u64) -> bool {
         .call(peers.header(member, 0), &deadline, request)
         .await;
     report.is_ok_and(|report| report.shards.iter().all(has))
-}
-
-/// Returns true if every member's release sets `holds_data` in its reports.
-pub(super) fn reports_data(first: &Replica) -> bool {
-    first.supports(Feature::Placement)
 }
 
 /// Evaluates the `reports` of the members `ids` for node `me`.

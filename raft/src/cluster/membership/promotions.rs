@@ -7,10 +7,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::{
-    Feature,
-    peer::{Member, PromoteMember, RosterRecord, command::Op},
-};
+use holdfast_proto::peer::{Member, PromoteMember, RosterRecord, command::Op};
 use parking_lot::Mutex;
 
 use super::{caught_up::CaughtUpTracker, entries_behind, holders::has_its_shards, propose, rules};
@@ -107,9 +104,6 @@ impl AutoPromoter {
         let Some(term) = first.leads() else {
             return;
         };
-        if !first.supports(Feature::VoterReplacement) {
-            return;
-        }
         let me = opened.peers.identity().node_id;
         let is_alive = |id: u64| id == me || entries_behind(first, &opened.peers, id).is_some();
         let (alive, silent): (BTreeSet<u64>, BTreeSet<u64>) =

@@ -8,7 +8,7 @@ use std::{
 
 use futures::future::join_all;
 use holdfast_proto::{
-    Feature, ShardId,
+    ShardId, feature_level,
     peer::{Member, ReportRequest, ReportResponse, ShardMap, ShardReport},
     v1::{self, NodeProblem, ProblemKind},
     verdict::{IN_FAILOVER, IN_MEMORY, JOINING},
@@ -287,7 +287,9 @@ fn nodes(
             peer_address: member.peer_address.clone(),
             problems: texts(&problems),
             problem_details: problems,
-            supported_feature_level: answer.as_ref().map_or(0, supported_level),
+            supported_feature_level: answer
+                .as_ref()
+                .map_or(0, |answer| answer.supported_feature_level),
             max_feature_level: answer.as_ref().and_then(|answer| answer.max_feature_level),
             policy_hash: answer.as_ref().map_or(0, |answer| answer.policy_hash),
             policies_differ: answer.as_ref().is_some_and(|answer| {
@@ -300,12 +302,6 @@ fn nodes(
     };
     let members = members.iter().zip(reports).zip(suspensions);
     members.map(node).collect()
-}
-
-/// Returns the feature level of a member's release. One that cannot limit it names it only in the header.
-fn supported_level(report: &ReportResponse) -> u32 {
-    let advertised = report.header.map_or(0, |header| header.feature_level);
-    report.supported_feature_level.max(advertised)
 }
 
 /// Returns a node's replicas without those that are arriving or withdrawn.
@@ -386,7 +382,7 @@ pub(crate) fn report(local: &LocalNode) -> ReportResponse {
         in_failover: health::in_failover(local),
         conditions: texts(&conditions),
         problem_details: [problems, conditions].concat(),
-        supported_feature_level: Feature::LATEST_LEVEL,
+        supported_feature_level: feature_level::LATEST,
         max_feature_level: local.feature_limit().shown(local.feature_level()),
         is_stuck: local
             .serving()

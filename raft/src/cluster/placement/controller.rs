@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Feature, ShardId,
+    ShardId,
     peer::{
         BlockedMove, ChangePlacement, RosterRecord, ShardMap, ShardPlacement, ShardTarget,
         command::Op,
@@ -346,10 +346,7 @@ async fn place_as_formed(local: &LocalNode, opened: &OpenReplicas) {
     while !opened.routes.is_placed() {
         every.tick().await;
         let roster = first.state().roster();
-        if roster.placement.is_none()
-            && first.supports(Feature::Placement)
-            && super::request::has_settled_groups(opened, &roster)
-        {
+        if roster.placement.is_none() && super::request::has_settled_groups(opened, &roster) {
             let change = ChangePlacement {
                 replicas: settings.replicas,
                 region_copies: settings.region_copies,

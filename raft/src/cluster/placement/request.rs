@@ -1,11 +1,9 @@
 //! Checks and records an operator's changes to the placement, on shard 0's leader. A change that is
 //! refused changes nothing.
 
-use std::time::Duration;
-
 use futures::future::join_all;
 use holdfast_proto::{
-    Feature, ShardId,
+    ShardId,
     peer::{ChangePlacement, Member, RosterRecord, ShardMap, ShardReport, command::Op},
     v1,
 };
@@ -28,9 +26,6 @@ use crate::{
 const REGION_COPIES_MAX: u32 = 64;
 /// How often a change is repeated that conflicts with the moves in progress.
 const ATTEMPTS: usize = 10;
-/// How long a new cluster may take to learn its members' feature level.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
-const LEVEL_POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// How a member may be removed.
 pub(crate) enum Removal {
@@ -111,25 +106,18 @@ pub(crate) async fn prepare_removal(
     Ok(Removal::OnceEmpty)
 }
 
-/// Checks, on any node, that the cluster can take a request. An older leader would not understand it.
-pub(crate) async fn check_supported(
+/// Checks, on any node, that the cluster can take a request.
+pub(crate) fn check_supported(
     local: &LocalNode,
     request: &v1::SetPlacementRequest,
 ) -> Result<(), ChangeError> {
-    let Some(first) = local.first() else {
+    if local.first().is_none() {
         return Err(WriteError::NoLeader.into());
-    };
+    }
     if local.shards() < 2 && request.replicas != Some(0) {
         return refused(
             "the cluster has one shard, which every node holds; save a snapshot, and restore it into a new cluster with `holdfastd restore --spread`, which includes `holdfastd reshard`",
         );
-    }
-    let deadline = first.deadline(LEVEL_TIMEOUT);
-    while !first.supports(Feature::Placement) {
-        if deadline.has_passed() {
-            return refused("some member does not support placement; upgrade all members first");
-        }
-        tokio::time::sleep(LEVEL_POLL_EVERY).await;
     }
     Ok(())
 }

@@ -1,10 +1,9 @@
 //! Holds back a starting node's readiness while the cluster has a leader that has not reached it,
 //! for example because DNS still returns the node's previous address. Its writes would fail although
-//! those of every other node succeed. A founder also waits for its founders' common feature level,
-//! so that the first values get every feature.
+//! those of every other node succeed. So they would while its data is below the lowest feature level.
 //!
 //! Reads must survive a lost quorum, so the gate also opens if no reachable peer reports a leader.
-//! It never closes again.
+//! It never closes again. The wait for the feature level has no such end.
 
 use std::{
     sync::{
@@ -20,6 +19,7 @@ use holdfast_proto::peer::{ReportRequest, ReportResponse, ShardReport};
 use super::NodeMaintenance;
 use crate::{
     cluster::local::OpenReplicas,
+    replica::first_state,
     runtime::{clock::Deadline, task::every},
     transport::{CallError, Peers, needs_handshake},
 };
@@ -46,13 +46,16 @@ impl NodeMaintenance {
     pub(crate) fn why_awaiting_leader(&self) -> Option<String> {
         let (gate, opened) = (&self.startup, self.local.opened()?);
         if gate.is_open.load(Ordering::Relaxed) {
-            return None;
+            return why_awaiting_floor(opened);
         }
         if !has_routes(opened) {
             return Some("asking the other members for their shards".to_owned());
         }
         if is_founding(opened) {
             return Some("waiting for the new cluster's first election".to_owned());
+        }
+        if let Some(why) = why_awaiting_floor(opened) {
+            return Some(why);
         }
         if opened
             .routes
@@ -102,11 +105,18 @@ impl NodeMaintenance {
     }
 }
 
-/// Returns true while a shard of a cluster that this process founded is below its first feature level.
+/// Returns true while a shard that this node founded has applied no leader's entry.
 fn is_founding(opened: &OpenReplicas) -> bool {
     let serving = opened.routes.serving();
-    let mut levels = serving.iter().map(|replica| replica.feature_level());
-    levels.any(|level| level < opened.parts.founding_level)
+    let mut founded = serving.iter().filter(|replica| !replica.must_catch_up());
+    founded.any(|replica| replica.applied().index <= first_state::LAST_ENTRY.index)
+}
+
+fn why_awaiting_floor(opened: &OpenReplicas) -> Option<String> {
+    let serving = opened.routes.serving();
+    serving
+        .iter()
+        .find_map(|replica| replica.why_awaiting_floor())
 }
 
 /// Returns true once this node knows where to send requests for the shards that it does not hold.

@@ -98,8 +98,8 @@ impl NodeMaintenance {
 
     /// Returns the cluster's feature level, or `None` while this node may still replay earlier ones.
     fn current_level(&self, opened: &OpenReplicas) -> Option<u32> {
-        let level = self.local.feature_level().max(opened.parts.founding_level);
-        (!opened.routes.first().must_catch_up()).then_some(level)
+        let level = self.local.feature_level();
+        (level > 0 && !opened.routes.first().must_catch_up()).then_some(level)
     }
 
     pub(crate) fn note_groups_changed(&self) {

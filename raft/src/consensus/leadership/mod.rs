@@ -401,11 +401,8 @@ impl LeaderClock {
         self.read_index_time.fetch_max(self.now(), Ordering::AcqRel);
     }
 
-    /// Adopts the leader's time from a ReadIndex response. An older leader sends 0.
+    /// Adopts the leader's time from a ReadIndex response.
     pub(crate) fn adopt_read_index_time(&self, leader_time: Millis) {
-        if leader_time == 0 {
-            return self.record_read_index_time();
-        }
         let at = self.clock.monotonic();
         if self.time.read().for_reads(at) < Some(leader_time) {
             self.time.update(|time| time.follow(leader_time, at));

@@ -1,4 +1,4 @@
-//! Rewrites the log of a shard that this node recovers. The shard's replica must be closed.
+//! Rewrites the log of a shard that this node founds or recovers. The shard's replica must be closed.
 
 use std::{io, sync::Arc};
 
@@ -19,6 +19,14 @@ impl SharedLog {
     /// Returns the store, for reading a shard's entries and marks.
     pub(crate) fn store(&self) -> io::Result<Arc<dyn LogStore>> {
         self.inner.store()
+    }
+
+    /// Returns true if the shard's log has ever had a vote or an entry.
+    pub(crate) fn has_begun(&self, shard: ShardId) -> io::Result<bool> {
+        let store = self.store()?;
+        Ok(self.has_vote(shard)?
+            || store.mark(shard, LogMark::Purged)?.is_some()
+            || store.last(shard)?.is_some())
     }
 
     /// Durably votes for `node_id` in a later term, and gives up any entries that the log has lost. The

@@ -27,7 +27,7 @@ use futures::{
     stream::BoxStream,
 };
 use holdfast_proto::{
-    Feature, ShardId,
+    ShardId,
     peer::{self as wire, Member, append_response, stream_append_response},
 };
 use openraft::{
@@ -117,11 +117,6 @@ impl Network {
             agreed: leads.and_then(|_| self.agreed.get()),
             ..header
         }
-    }
-
-    /// Returns true if every member supports compressed entries.
-    fn supports_packing(&self) -> bool {
-        Feature::PackedEntries.is_in(self.state.applied_record().feature_level)
     }
 }
 
@@ -570,8 +565,7 @@ impl PeerClient {
                 progress.sent.fetch_add(1, Ordering::Relaxed);
                 progress.on_send.notify_waiters();
                 let mut entries: Vec<_> = rpc.entries.iter().map(entry_to).collect();
-                let packs = is_far && network.supports_packing();
-                let packed = packs.then(|| packed::pack(&entries)).flatten();
+                let packed = is_far.then(|| packed::pack(&entries)).flatten();
                 if packed.is_some() {
                     entries.clear();
                 }
@@ -694,10 +688,9 @@ impl PeerClient {
 fn failed(error: &CallError) -> RPCError<Types> {
     let is_lasting = match error {
         CallError::NeverSent(_) | CallError::Lost(_) => true,
-        CallError::Refused(status) => matches!(
-            status.code(),
-            Code::FailedPrecondition | Code::Unavailable | Code::Unimplemented
-        ),
+        CallError::Refused(status) => {
+            matches!(status.code(), Code::FailedPrecondition | Code::Unavailable)
+        }
         CallError::Timeout | CallError::GivenUp => false,
     };
     if is_lasting {

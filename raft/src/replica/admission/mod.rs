@@ -6,7 +6,10 @@ pub(crate) mod quota;
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::peer::{Command, Outcome, TxnOp, command::Op, txn_op};
+use holdfast_proto::{
+    feature_level::FLOOR,
+    peer::{Command, Outcome, TxnOp, command::Op, txn_op},
+};
 
 use self::quota::{POLL_EVERY, QuotaGate};
 use super::{Throttles, Wiring, leader::Leadership};
@@ -76,6 +79,10 @@ impl LocalProposer {
 
     /// Proposes commands on this node, in one log entry, except those that a quota refuses.
     pub(crate) async fn propose(&self, commands: CommandBatch, timeout: Duration) -> Outcomes {
+        if self.state.feature_level() < FLOOR && !commands.iter().all(may_precede_floor) {
+            // The writer retries, and a leader raises the level as soon as it has a quorum.
+            return vec![Err(WriteError::NoQuorum); commands.len()];
+        }
         let deadline = self.leader_clock.deadline(timeout);
         let delay =
             FetchDelay::begin(&commands, || self.leader_clock.monotonic()).with_timeout(timeout);
@@ -131,8 +138,16 @@ impl LocalProposer {
     }
 
     pub(super) fn retires_tombstones(&self) -> bool {
-        self.leadership.leads().is_some() && self.state.can_retire_tombstones()
+        self.leadership.leads().is_some()
     }
+}
+
+/// A leader with distant voters needs its timeouts and ticks to get the lease for anything else.
+fn may_precede_floor(command: &Command) -> bool {
+    matches!(
+        command.op,
+        Some(Op::RaiseFeatureLevel(_) | Op::SetPace(_) | Op::Tick(_))
+    )
 }
 
 fn may_leave_tombstone(command: &Command) -> bool {

@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Key, Revision,
+    Key, Revision,
     database::Database,
     peer::{EntryRecord, Evict, SweepKey, command::Op, outcome},
     timeline::Millis,
@@ -52,11 +52,6 @@ pub struct EntryPage {
 }
 
 impl Replica {
-    /// Returns true if all members support eviction.
-    pub fn can_evict(&self) -> bool {
-        self.supports(Feature::Eviction)
-    }
-
     /// Returns the logical size of the shard's entries, once they have been counted after a start.
     pub fn usage(&self) -> Option<Usage> {
         self.state.usage(self.quotas.classes().as_ref())

@@ -233,7 +233,6 @@ impl Replica {
     }
 
     /// Like [`Self::unchanged_until`], but continues past each fetch of the key whose result `is_ignored`.
-    #[doc(hidden)]
     pub fn unchanged_except_until(
         &self,
         key: &Key,
@@ -248,7 +247,6 @@ impl Replica {
     }
 
     /// Like [`Self::unchanged_until`], but continues past invalidations.
-    #[doc(hidden)]
     pub fn unwritten_until(&self, key: &Key, tags: &[String], revision: Revision) -> Revision {
         self.revision_before_change(key, tags, revision, |change| match change.what {
             ChangeKind::Scope { deletes, .. } => !deletes,

@@ -11,7 +11,8 @@ pub(crate) mod write;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Feature, Key, Revision, ShardId,
+    Key, Revision, ShardId,
+    feature_level::FLOOR,
     peer::{self, Header, ReplyHeader, UpstreamRecord},
     timeline::Millis,
     v1::Role,
@@ -112,48 +113,28 @@ impl Replica {
 
     /// Returns the feature level that all members support. Nothing newer is proposed.
     pub fn feature_level(&self) -> u32 {
-        self.state.applied_record().feature_level
+        self.state.feature_level()
     }
 
-    /// Returns true if all members support `feature`.
-    #[doc(hidden)]
-    pub fn supports(&self, feature: Feature) -> bool {
-        feature.is_in(self.feature_level())
+    /// Returns true while the data is below the lowest feature level, and so takes no writes. The level
+    /// of a replica that is catching up says nothing about its shard.
+    pub(crate) fn awaits_floor(&self) -> bool {
+        self.feature_level() < FLOOR && !self.must_catch_up()
     }
 
-    /// Returns true if all members support `Revalidated` and the rest of its feature level.
-    pub fn can_revalidate(&self) -> bool {
-        self.supports(Feature::Revalidation)
-    }
-
-    /// Returns true if all members support barriers.
-    pub fn has_barriers(&self) -> bool {
-        self.supports(Feature::Barriers)
-    }
-
-    /// Returns true if all members support leases.
-    pub fn has_leases(&self) -> bool {
-        self.supports(Feature::Leases)
-    }
-
-    /// Returns true if all members support renewed leases, and a lease's "not found".
-    pub fn has_renewed_leases(&self) -> bool {
-        self.supports(Feature::RenewedLeases)
-    }
-
-    /// Returns true if all members accept batches of forwarded commands.
-    pub(crate) fn can_forward_batches(&self) -> bool {
-        self.supports(Feature::ForwardedBatches)
-    }
-
-    /// Returns true if all members support `Touch`.
-    pub fn can_touch(&self) -> bool {
-        self.supports(Feature::Touch)
-    }
-
-    /// Returns true if all members support `Txn`, databases and hash tags.
-    pub fn can_txn(&self) -> bool {
-        self.supports(Feature::Transactions)
+    pub(crate) fn why_awaiting_floor(&self) -> Option<String> {
+        if !self.awaits_floor() {
+            return None;
+        }
+        let remedy = if self.peers.feature_limit().allows_floor(&self.state) {
+            "it rises once a quorum runs this release, or once all members run 0.1.4 without a lower `cluster.max_feature_level`"
+        } else {
+            "the file of `cluster.max_feature_level` is missing or empty, so write `none` to it, which rules out a rollback to before 0.1.3"
+        };
+        let (shard, level) = (self.shard, self.feature_level());
+        Some(format!(
+            "shard {shard} is at feature level {level}, and takes no writes below {FLOOR}; {remedy}"
+        ))
     }
 
     /// Returns a counter that is odd while a transaction on several keys, or a snapshot, becomes
@@ -577,7 +558,6 @@ impl Replica {
 
     /// Runs each periodic task once and waits for it, so that a test need not wait for the timers. These
     /// keep running. Only the leader ticks, settles barriers, sweeps and retires tombstones.
-    #[doc(hidden)]
     pub async fn run_background_tasks(&self) {
         if let Err(error) = Box::pin(self.background.run_once()).await {
             tracing::warn!(%error, shard = self.shard, "a background task failed");

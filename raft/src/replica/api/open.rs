@@ -2,6 +2,8 @@
 
 use std::{io, sync::Arc};
 
+use holdfast_proto::peer::Formation;
+
 use super::Replica;
 use crate::{
     consensus::{
@@ -18,6 +20,7 @@ use crate::{
     replica::{
         ReplicaParts, Wiring,
         admission::{LocalProposer, quota::QuotaGate},
+        first_state,
         forward::{Forwarder, LeaderRoute},
         group::RaftGroup,
         install::IncomingSnapshots,
@@ -31,8 +34,16 @@ use crate::{
 };
 
 impl Replica {
-    pub(crate) async fn open(parts: ReplicaParts) -> io::Result<Arc<Self>> {
-        let (state, mut log) = open_stores(&parts).await?;
+    /// `formation` is set if this node is one of the shard's first members.
+    pub(crate) async fn open(
+        parts: ReplicaParts,
+        formation: Option<&Formation>,
+    ) -> io::Result<Arc<Self>> {
+        let state = open_state(&parts).await?;
+        if let Some(formation) = formation {
+            first_state::write(&state, &parts.log, formation).await?;
+        }
+        let mut log = open_log(&parts, &state).await?;
         let network = network(&parts, &state);
         let raft = start_raft(&parts, network.clone(), &mut log).await?;
         let lost = log.lost_acknowledged()?;
@@ -88,7 +99,7 @@ impl Replica {
     }
 }
 
-async fn open_stores(parts: &ReplicaParts) -> io::Result<(Arc<State>, ShardLog)> {
+async fn open_state(parts: &ReplicaParts) -> io::Result<Arc<State>> {
     let parts = parts.clone();
     // Use a blocking thread, so that other shards' heartbeats continue while this one loads.
     let opened = task::blocking_io(move || {
@@ -96,11 +107,16 @@ async fn open_stores(parts: &ReplicaParts) -> io::Result<(Arc<State>, ShardLog)>
         let state =
             State::open_sharing(&parts.stores, shard, parts.memory_bytes_max, parts.budgets)?;
         owner::claim(state.generation().store.as_ref(), cluster_id)?;
-        Ok((state, parts.log.shard(shard)?))
+        Ok(state)
     });
-    let (state, log) = opened.await?;
+    opened.await
+}
+
+async fn open_log(parts: &ReplicaParts, state: &State) -> io::Result<ShardLog> {
+    let (shard, log) = (parts.shard, parts.log.clone());
+    let log = task::blocking_io(move || log.shard(shard)).await?;
     log.heal(state.applied_record().last_applied).await?;
-    Ok((state, log))
+    Ok(log)
 }
 
 fn network(parts: &ReplicaParts, state: &Arc<State>) -> Network {

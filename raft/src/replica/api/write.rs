@@ -128,22 +128,6 @@ impl Replica {
         write_batch(self, commands, deadline).await
     }
 
-    /// Makes a single attempt of [`write_batch`](Self::write_batch).
-    #[doc(hidden)]
-    pub async fn write_together(
-        &self,
-        commands: Vec<(Op, Option<RequestId>)>,
-        deadline: &Deadline,
-    ) -> Outcomes {
-        let commands = batch(commands.into_iter().map(command));
-        let delay = FetchDelay::begin(&commands, || self.clock.monotonic());
-        let outcomes = match self.leader() {
-            Some(leader) => self.send(leader, commands, delay, deadline).await,
-            None => vec![Err(WriteError::NoLeader); commands.len()],
-        };
-        refuse_deferred(outcomes, &WriteError::Overloaded)
-    }
-
     async fn send(
         &self,
         leader: Leader,
@@ -160,8 +144,12 @@ impl Replica {
         if leader.is_self {
             return self.proposer.propose(commands, deadline.left()).await;
         }
-        // Older leaders lack the batch RPC, and it has no field for a trace context.
-        if self.can_forward_batches() && task::request_span().is_none() {
+        // A leader of release 0.1.4 would take commands that its level does not have.
+        if self.awaits_floor() {
+            return vec![Err(WriteError::NoQuorum); commands.len()];
+        }
+        // The batch RPC has no field for a trace context.
+        if task::request_span().is_none() {
             return self.forwarder.forward(commands, deadline.left()).await;
         }
         if self.peers.link_is_down(leader.id) {

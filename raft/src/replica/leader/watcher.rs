@@ -12,7 +12,10 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::peer::{RaiseFeatureLevel, command::Op};
+use holdfast_proto::{
+    feature_level::FLOOR,
+    peer::{RaiseFeatureLevel, command::Op},
+};
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::Notify;
 
@@ -36,7 +39,6 @@ pub(crate) struct LeaderWatcher {
     proof: Arc<LeaderProof>,
     read_rounds: ReadRounds,
     proposer: Arc<LocalProposer>,
-    founding_level: u32,
     events: Arc<dyn Events>,
     wakeup: Notify,
     /// The monotonic time at which the replica's rest ends.
@@ -56,7 +58,6 @@ impl LeaderWatcher {
             proof: wiring.proof.clone(),
             read_rounds: read_rounds.clone(),
             proposer: proposer.clone(),
-            founding_level: wiring.parts.founding_level,
             events: wiring.parts.events.clone(),
             wakeup: Notify::new(),
             rests_until_ms: AtomicU64::new(0),
@@ -185,23 +186,30 @@ impl LeaderWatcher {
             let Ok(index) = self.proof.prove(|acks| acks.is_quorum(None)).await else {
                 return;
             };
-            if !self.applies_within_round(index).await || !self.reach_founding_level().await {
+            if !self.applies_within_round(index).await || !self.reach_floor().await {
                 return;
             }
         }
         self.leadership.set_leads(term);
     }
 
-    /// Raises a new shard to its founders' level, and returns false if that fails. This precedes `leads`,
-    /// so that no fetch begins at a lower level.
-    async fn reach_founding_level(&self) -> bool {
-        let (level, applied) = (self.founding_level, self.state.applied_record());
-        // The founders are the log's first entry. A later member may support less than they do.
-        let has_other_members = applied.membership_log_id.is_some_and(|id| id.index > 0);
-        if applied.feature_level >= level || has_other_members {
+    /// Raises the shard to the lowest feature level that takes writes, and returns false if that fails. This
+    /// precedes `leads`, so no fetch or background task runs below it. It does not wait for the members
+    /// that are down, or old data would not open without them.
+    async fn reach_floor(&self) -> bool {
+        if self.state.feature_level() >= FLOOR {
             return true;
         }
-        let raise = Op::RaiseFeatureLevel(RaiseFeatureLevel { level });
+        if !self
+            .leadership
+            .group
+            .peers
+            .feature_limit()
+            .allows_floor(&self.state)
+        {
+            return false;
+        }
+        let raise = Op::RaiseFeatureLevel(RaiseFeatureLevel { level: FLOOR });
         let raised = self.proposer.propose_own(raise, self.proof.round_timeout());
         raised.await.is_ok()
     }

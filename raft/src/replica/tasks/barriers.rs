@@ -4,7 +4,6 @@
 use std::{io, sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Feature,
     peer::{self, SettledBarrier, command::Op},
     timeline::{FOREVER, Millis},
 };
@@ -80,7 +79,7 @@ impl BarrierSettler {
                 continue;
             }
             let applied = self.state.applied();
-            if !has_tag_index && self.can_index_tags() {
+            if !has_tag_index {
                 match self.backfill_tag_index().await {
                     Ok(is_complete) => has_tag_index = is_complete,
                     Err(error) => {
@@ -100,7 +99,7 @@ impl BarrierSettler {
                 }
             }
             let next = self.retire_and_plan(&mut cursor, applied.log_time).await;
-            let has_work = (!has_tag_index && self.can_index_tags())
+            let has_work = !has_tag_index
                 || self.has_unsettled_barriers()
                 || self.state.excess_barrier_bytes() > 0;
             match next {
@@ -126,15 +125,10 @@ impl BarrierSettler {
         self.retire(&mut 0).await
     }
 
-    fn can_index_tags(&self) -> bool {
-        Feature::TagIndex.is_in(self.state.applied_record().feature_level)
-    }
-
     /// Returns true if a barrier may still cover an entry.
     fn has_unsettled_barriers(&self) -> bool {
         let applied = self.state.applied_record();
         self.state.newest_barrier() > applied.settled_revision
-            && Feature::Barriers.is_in(applied.feature_level)
     }
 
     /// Retires what is due, and returns the first time after `stamp` at which a barrier comes due.

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Feature, ShardId,
+    ShardId,
     peer::{Tick, command::Op},
     timeline::Millis,
 };
@@ -82,21 +82,12 @@ impl Ticker {
     /// Returns true if a leader whose newest stamp is `stamp` owes a tick.
     pub(super) fn is_due(&self, stamp: Millis, now: Millis) -> bool {
         let shard = self.group.shard;
-        interval_of(shard, now) > interval_of(shard, stamp) || self.has_older_member()
+        interval_of(shard, now) > interval_of(shard, stamp)
     }
 
     fn can_tick(&self) -> bool {
         let (now, stamp) = (self.leader_clock.now(), self.state.applied().log_time);
         now.saturating_sub(stamp) > FRESH_FOR_MS && self.leadership.leads().is_some()
-    }
-
-    /// Returns true if a member hashes its state only by log index, which ticks must then advance.
-    fn has_older_member(&self) -> bool {
-        if Feature::IdleTicks.is_in(self.state.applied_record().feature_level) {
-            return false;
-        }
-        let mut views = self.group.member_ids().filter_map(|id| self.group.view(id));
-        views.any(|view| !Feature::IdleTicks.is_in(view.feature_level))
     }
 }
 

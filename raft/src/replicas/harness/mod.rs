@@ -8,7 +8,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, try_join_all};
 use holdfast_proto::{
-    Feature,
+    feature_level,
     peer::{Command, LogEntry, RosterRecord},
 };
 use prost::Message as _;
@@ -70,7 +70,6 @@ impl Replicas {
     /// Waits until this node has caught up, and knows each shard's leader in its preferred place. Call
     /// it on all members at once, because a leader in another place transfers its shard here. They
     /// must all run this version.
-    #[doc(hidden)]
     pub fn settle(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let deadline = Clock::system().deadline(PATIENCE);
@@ -86,7 +85,6 @@ impl Replicas {
 
     /// Switches between a lease of several seconds, under which only a transfer changes a leader, and
     /// the production lease. Heartbeats keep their interval, so a running cluster can switch at any time.
-    #[doc(hidden)]
     pub fn use_long_lease(&self, is_long: bool) {
         if let Some(opened) = self.local.opened() {
             let min_lease = if is_long { LONG_LEASE } else { Duration::ZERO };
@@ -95,7 +93,6 @@ impl Replicas {
     }
 
     /// Does now what this node's timers would do later, and waits for it.
-    #[doc(hidden)]
     pub fn run_background_tasks(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let held = self.held();
@@ -112,7 +109,6 @@ impl Replicas {
 
     /// Returns a future that waits until nothing refers to this node any more, and its files are closed.
     /// Until then, a task of a closed node may still touch them.
-    #[doc(hidden)]
     pub fn until_dropped(&self) -> impl Future<Output = io::Result<()>> + use<> {
         let local = Arc::downgrade(&self.local);
         let what = format!("{} is dropped after it stopped", self.options().name);
@@ -166,7 +162,7 @@ impl Replicas {
             }
             return Some("follows the preferred leader");
         }
-        if route.feature_level() < Feature::LATEST_LEVEL {
+        if route.feature_level() < feature_level::LATEST {
             return Some("sees the latest feature level");
         }
         let replica = replica?;

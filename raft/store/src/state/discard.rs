@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_proto::Feature;
+use holdfast_proto::feature_level::FLOOR;
 
 use super::{
     Generation, InstallMode, State, diverged,
@@ -31,7 +31,7 @@ impl State {
     }
 
     /// Durably gives up the entries, if [`may_discard`](Self::may_discard) still holds. Their space is
-    /// free once the last reader has finished. The cluster must have [`Feature::DiscardedStates`].
+    /// free once the last reader has finished.
     pub fn discard(&self, index: u64, mode: InstallMode) -> io::Result<()> {
         let _writer = self.writer.lock();
         self.check_not_dropped()?;
@@ -52,7 +52,7 @@ impl State {
         }
         // This replica may have missed the rise of the level, which keeps older releases out.
         let mut applied = Arc::unwrap_or_clone(self.applied_record());
-        applied.feature_level = applied.feature_level.max(Feature::DiscardedStates.level());
+        applied.feature_level = applied.feature_level.max(FLOOR);
         kept.put(Family::System, record::APPLIED, record::encode(&applied));
         diverged::mark_discarded(&mut kept);
         let store = DiscardedStore(self.stores.reset_state(self.shard, kept)?);

@@ -28,6 +28,7 @@ mod read;
 pub mod record;
 mod removals;
 pub mod reshard;
+mod rules;
 mod sequence;
 #[cfg(test)]
 mod tests;
@@ -445,6 +446,10 @@ impl State {
     /// Returns the applied record as of the last batch.
     pub fn applied_record(&self) -> Arc<AppliedRecord> {
         self.published.load().applied.clone()
+    }
+
+    pub fn feature_level(&self) -> u32 {
+        self.published.load().applied.feature_level
     }
 
     /// Returns whether the log has reached the state; false while a snapshot is ahead of it.

@@ -8,7 +8,8 @@ use std::{io, sync::Arc};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Key, SlotTable,
+    Key, SlotTable,
+    feature_level::FLOOR,
     peer::{AppliedRecord, EntryRecord, RosterRecord, TagIndexRecord, UpstreamRecord},
 };
 
@@ -182,11 +183,10 @@ impl Target {
     }
 }
 
-/// Returns the new states' level. It is the source's, so that a held cluster stays held, but at least that of
-/// every slot rule and of placement.
+/// Returns the new states' level. It is no higher than it must be, so that a held cluster stays held.
 fn feature_level(source: Option<&AppliedRecord>) -> u32 {
     let level = source.map_or(0, |source| source.feature_level);
-    level.max(Feature::Placement.level())
+    level.max(FLOOR)
 }
 
 /// Returns a new state's applied record, without its hash. Only shard 0 has the cluster-wide state,
@@ -292,7 +292,7 @@ mod tests {
         assert_eq!(entries, 4);
         for (store, applied) in targets.iter().zip(&applied) {
             assert_eq!((applied.revision, applied.log_time_ms), (8, 800));
-            assert_eq!(applied.feature_level, Feature::Placement.level());
+            assert_eq!(applied.feature_level, FLOOR);
             assert_eq!(applied.hash_sum, HashSum::of(store.as_ref()).unwrap().0);
         }
         let rows = |shard: usize, family| targets[shard].scan(family, b"", None).count();

@@ -8,9 +8,10 @@ use std::{
 };
 
 use holdfast_proto::{
-    Feature,
+    Revision, feature_level,
     peer::{AppliedRecord, StateHash},
 };
+use parking_lot::MutexGuard;
 
 use super::{
     Applied, Generation, PublishedState, State,
@@ -18,7 +19,7 @@ use super::{
     hash::{self, HashSum},
     record::{self},
 };
-use crate::storage::{Family, StateStore, invalid_data};
+use crate::storage::{Family, StateBatch, StateStore, invalid_data};
 
 /// Hashes kept for comparison with peers that are ahead or behind.
 const HASHES_KEPT: usize = 64;
@@ -61,7 +62,7 @@ impl State {
         dir: &Path,
         install: InstallMode,
     ) -> io::Result<Arc<AppliedRecord>> {
-        let mut writer = self.writer.lock();
+        let writer = self.writer.lock();
         self.check_not_dropped()?;
         let current = applied_of(&writer.published.applied);
         let incoming = self
@@ -78,17 +79,44 @@ impl State {
             ));
         }
         let store = self.stores.install_state(self.shard, dir)?;
+        self.switch_to(writer, store)
+    }
+
+    /// Durably moves a state that has never had an entry on to `revision`. No log entry does that, so
+    /// every replica must either do it at the same index or install a snapshot.
+    pub fn begin_at(self: &Arc<Self>, revision: Revision) -> io::Result<()> {
+        let writer = self.writer.lock();
+        let applied = AppliedRecord {
+            revision,
+            // The leases and `unchanged_since` comparisons of an earlier cluster must fail.
+            unfenced_revision: revision,
+            ..AppliedRecord::clone(&writer.published.applied)
+        };
+        let (store, mut batch) = (self.generation().store.clone(), StateBatch::default());
+        batch.put(Family::System, record::APPLIED, record::encode(&applied));
+        store.write(batch)?;
+        store.flush()?;
+        self.switch_to(writer, store).map(drop)
+    }
+
+    /// Starts a new generation with a store whose contents are durable.
+    fn switch_to(
+        self: &Arc<Self>,
+        mut writer: MutexGuard<'_, Writer>,
+        store: Arc<dyn StateStore>,
+    ) -> io::Result<Arc<AppliedRecord>> {
         *writer = Writer::load(store.as_ref())?;
-        let memory_bytes_max = self.memory_bytes_max.load(Ordering::Relaxed);
-        let generation = Generation::new(store, incoming.revision, memory_bytes_max)?;
         let record = writer.published.applied.clone();
+        let memory_bytes_max = self.memory_bytes_max.load(Ordering::Relaxed);
+        let generation = Generation::new(store, record.revision, memory_bytes_max)?;
         self.visible.store(record.revision, Ordering::Release);
         self.absent_fence
             .store(record.absent_fence_revision, Ordering::Release);
         let publication = self.txn_sequence.publish(record.revision);
         self.generation.store(Arc::new(generation));
         drop(publication);
-        self.flushed_index.store(incoming.index, Ordering::Release);
+        self.flushed_index
+            .store(applied_of(&record).index, Ordering::Release);
         self.hashes.lock().clear();
         self.publish(&writer);
         self.feed.restart(record.revision);
@@ -133,7 +161,7 @@ impl State {
 impl Writer {
     pub(super) fn load(store: &dyn StateStore) -> io::Result<Self> {
         let mut applied = decoded(store.get(Family::System, record::APPLIED)?)?;
-        if applied.feature_level > Feature::LATEST_LEVEL {
+        if applied.feature_level > feature_level::LATEST {
             return Err(io::Error::other(ApplyError::FeatureLevel {
                 level: applied.feature_level,
             }));

@@ -18,7 +18,6 @@ const MESSAGES_BYTES_MIN: usize = CLIENT_MESSAGE_BYTES_MAX + 2 * MIB;
 
 /// A node's memory budgets in bytes. Each is for the whole node, whatever its shard count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct MemoryBudget {
     /// The limit for the whole process.
     pub limit: usize,

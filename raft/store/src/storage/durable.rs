@@ -108,7 +108,6 @@ pub(super) fn size_bytes(directory: &Path) -> io::Result<u64> {
 }
 
 /// Adds the operation and the path to an error, which the standard library omits.
-#[doc(hidden)]
 pub fn named(error: io::Error, verb: &str, path: &Path) -> io::Error {
     io::Error::new(
         error.kind(),

@@ -143,7 +143,6 @@ pub trait StateStore: Send + Sync + 'static {
     fn compact(&self) -> io::Result<()>;
 
     /// Returns what the store's records take on disk, without reading them.
-    #[doc(hidden)]
     fn footprint(&self) -> io::Result<Footprint> {
         Ok(Footprint {
             table_bytes: self.disk_bytes()?,
@@ -152,7 +151,6 @@ pub trait StateStore: Send + Sync + 'static {
     }
 
     /// Flushes, and reclaims one kind of garbage. Slow: call it on a background thread.
-    #[doc(hidden)]
     fn reclaim(&self, _step: ReclaimStep) -> io::Result<()> {
         Ok(())
     }

@@ -40,7 +40,6 @@ const COPIES_SHARE_MIN: u64 = 64;
 /// A database's manifest, options and own log, and the unused ends of its files' last blocks.
 pub const DATABASE_BYTES: u64 = 384 << 10;
 /// The default for `storage.max_bytes`, as a share of the file system.
-#[doc(hidden)]
 pub const DISK_SHARE_PERCENT: u64 = 80;
 
 /// How many logical bytes (keys, values and an overhead per entry) a node can hold before eviction
@@ -55,7 +54,6 @@ pub struct DiskCapacity {
 
 impl DiskCapacity {
     /// Returns the smaller of the known capacities.
-    #[doc(hidden)]
     pub fn least(self) -> Option<u64> {
         let both = [self.quota_bytes, self.file_system_bytes].into_iter();
         both.filter(|&bytes| bytes > 0).min()
@@ -122,7 +120,6 @@ fn live_bytes(limit_bytes: u64, shards: u64) -> f64 {
 }
 
 /// Returns the disk space that the entries of a new node in `directory` can take before it evicts.
-#[doc(hidden)]
 pub fn room_for_entries(directory: &Path, quota: Option<u64>, shards: u64) -> io::Result<u64> {
     let total = total_bytes(directory)?;
     let quota = quota.unwrap_or(total / 100 * DISK_SHARE_PERCENT);

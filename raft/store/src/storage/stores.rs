@@ -107,7 +107,6 @@ impl Stores {
     }
 
     /// Like `memory`, for a test that keeps the stores across a simulated restart.
-    #[doc(hidden)]
     pub fn lasting() -> Self {
         Self {
             lasting: true,
@@ -156,7 +155,6 @@ impl Stores {
     }
 
     /// Sets the number of states that divide the engine's budgets. Call it before opening them.
-    #[doc(hidden)]
     pub fn set_shards(&self, shards: u32) {
         match &self.disk {
             Disk::Memory(_) => _ = shards,
@@ -166,7 +164,6 @@ impl Stores {
     }
 
     /// Returns the bytes in the block cache.
-    #[doc(hidden)]
     pub fn block_cache_bytes(&self) -> usize {
         match &self.disk {
             Disk::Memory(_) => 0,
@@ -176,7 +173,6 @@ impl Stores {
     }
 
     /// Returns the bytes in the engine's write buffers.
-    #[doc(hidden)]
     pub fn write_buffer_bytes(&self) -> usize {
         match &self.disk {
             Disk::Memory(_) => 0,
@@ -186,13 +182,11 @@ impl Stores {
     }
 
     /// Returns the size of the records that have not been passed to the engine yet.
-    #[doc(hidden)]
     pub fn write_behind_bytes(&self) -> usize {
         self.write_behind.used_bytes()
     }
 
     /// Returns whether a database on disk is open or still closing, and so holds its lock.
-    #[doc(hidden)]
     pub fn has_open_database(&self) -> bool {
         match &self.disk {
             Disk::Memory(_) => false,
@@ -272,7 +266,6 @@ impl Stores {
 
     /// Deletes a shard's state, if there is one. Fails with `ResourceBusy` while it is open. A crash
     /// may leave a part of it, so the caller must have recorded that it is to be deleted.
-    #[doc(hidden)]
     pub fn remove_state(&self, shard: ShardId) -> io::Result<()> {
         match &self.disk {
             Disk::Memory(disk) => disk.remove_state(shard),
@@ -282,7 +275,6 @@ impl Stores {
     }
 
     /// Returns the directory with a shard's state, or `None` for the memory engine.
-    #[doc(hidden)]
     pub fn state_dir(&self, shard: ShardId) -> Option<PathBuf> {
         match &self.disk {
             Disk::Memory(_) => {

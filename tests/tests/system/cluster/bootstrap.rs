@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use holdfast_proto::{
-    Feature,
+    feature_level,
     v1::{StatusRequest, StatusResponse, cluster_service_client::ClusterServiceClient},
 };
 use holdfast_tests::{
@@ -447,7 +447,41 @@ async fn new_cluster_is_ready_only_at_its_feature_level() -> anyhow::Result<()> 
             cluster.metric(node, "holdfast_feature_level", &[]).await
         });
         let sums = futures::future::try_join_all(levels_when_ready).await?;
-        assert_eq!(sums, vec![f64::from(SHARDS * Feature::LATEST_LEVEL); nodes]);
+        assert_eq!(sums, vec![f64::from(SHARDS * feature_level::LATEST); nodes]);
+        cluster.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_cluster_repeats_no_version() -> anyhow::Result<()> {
+    let mut highest = 0;
+    for _ in 0..2 {
+        let cluster = in_process()
+            .nodes(4, 3)
+            .learners(&[3])
+            .shards(2)
+            .start()
+            .await?;
+        let mut versions = Vec::new();
+        for number in 0..8 {
+            let key = format!("k{number}");
+            let version = cluster.client(0).set(key.as_str(), "v").await?.version;
+            // The learner is no founder.
+            for node in 0..cluster.len() {
+                let client = cluster.client(node);
+                let read = client
+                    .get(key.as_str())
+                    .consistency(holdfast_client::Consistency::Linearizable);
+                assert_eq!(read.await?.answer.version, version);
+            }
+            assert!(
+                highest < version && version < 1 << 53,
+                "{version} after {highest}"
+            );
+            versions.push(version);
+        }
+        highest = versions.into_iter().fold(highest, u64::max);
         cluster.stop().await?;
     }
     Ok(())

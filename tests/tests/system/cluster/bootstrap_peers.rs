@@ -43,7 +43,6 @@ struct MockPeerState {
     sees: Vec<u64>,
     accepts: bool,
     expect: u32,
-    feature_level: u32,
     /// Who said hello.
     caller: Option<Member>,
     callers: BTreeSet<u64>,
@@ -78,11 +77,11 @@ impl MembershipService for MockPeerService {
         };
         mock.caller = Some(caller);
         Ok(Response::new(HelloResponse {
+            supported_feature_level: holdfast_proto::feature_level::FLOOR,
             self_: Some(mock.member()),
             state: mock.state.into(),
             cluster_id: mock.cluster_id.clone(),
             expect: mock.expect,
-            feature_level: mock.feature_level,
             sees: [others, vec![mock.incarnation]].concat(),
             formation: mock.formation.clone(),
             ..Default::default()
@@ -432,10 +431,9 @@ async fn no_proposal_to_disagreeing_or_committed_peers() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_founder_limits_the_first_feature_level() -> anyhow::Result<()> {
-    const OLDER_LEVEL: u32 = 7;
+async fn founder_without_a_first_revision_makes_all_begin_at_zero() -> anyhow::Result<()> {
     let older = MockPeer::start(GREATEST).await?;
-    older.update(|mock| (mock.expect, mock.feature_level, mock.accepts) = (3, OLDER_LEVEL, true));
+    older.update(|mock| (mock.expect, mock.accepts) = (3, true));
     let mut cluster = in_process().nodes(2, 3).configure()?;
     for node in 0..cluster.len() {
         let config = std::fs::read_to_string(cluster.config_file(node))?;
@@ -448,9 +446,8 @@ async fn older_founder_limits_the_first_feature_level() -> anyhow::Result<()> {
     cluster.start_together(&[0, 1]).await?;
     for node in 0..cluster.len() {
         cluster.ready(node).await?;
-        let level = cluster.metric(node, "holdfast_feature_level", &[]).await?;
-        assert_eq!(level, f64::from(OLDER_LEVEL));
-        cluster.client(node).set("key", "value").await?;
+        let written = cluster.client(node).set("key", "value").await?;
+        assert_eq!(written.version, node as u64 + 1);
     }
     cluster.stop().await
 }

@@ -1,15 +1,19 @@
 //! `cluster.max_feature_level` holds the cluster's level, and the commands show it.
 
+use std::path::PathBuf;
+
 use anyhow::ensure;
-use holdfast_proto::Feature;
-use holdfast_tests::cluster::{Cluster, until};
+use holdfast_proto::feature_level::FLOOR;
+use holdfast_tests::{
+    cluster::{Cluster, until},
+    web::Web,
+};
 use serde_json::Value;
 
-use super::rolling_configuration::lead;
-use crate::processes;
+use super::hash_tags::set_rule;
+use crate::{processes, storage::stored_releases::unpack};
 
-const HELD: u32 = 17;
-const SHARDS: u32 = 4;
+const SHARDS: u32 = 2;
 
 fn run(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<String> {
     let output = cluster.holdfast(0, arguments)?;
@@ -38,64 +42,70 @@ async fn is_at(cluster: &Cluster, level: u32) -> bool {
     true
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_holds_the_level_until_its_reload() -> anyhow::Result<()> {
-    let holder = 2;
-    let mut cluster = processes().shards(SHARDS).configure()?;
-    cluster.limit_feature_level(holder, Some(HELD))?;
+/// Starts the nodes of a release at level 18, each with the limit in the returned file, which is missing.
+async fn start_held() -> anyhow::Result<(Cluster, PathBuf)> {
+    let mut cluster = unpack("fb8ae4a5")?;
+    let file = cluster.dir().join("level");
     for node in 0..cluster.len() {
+        let limit = format!("cluster: {{max_feature_level: {{file: {file:?}}}, ");
+        set_rule(&cluster, node, "cluster: {", &limit)?;
         cluster.start_node(node).await?;
     }
-    until("the cluster forms at the limit", async || {
-        is_at(&cluster, HELD).await
-    })
-    .await?;
-    for node in [holder, 0] {
-        lead(&cluster, node).await?;
-        cluster.client(node).set("key", "value").await?;
-    }
+    Ok((cluster, file))
+}
 
-    let note = format!(
-        "held at {HELD} by `cluster.max_feature_level` of {}",
-        cluster.name(holder)
-    );
-    until("check passes and mentions the limit", async || {
-        run(&cluster, &["check"]).is_ok_and(|report| report.contains(&note))
-    })
-    .await?;
-    let table = run(&cluster, &["cluster", "status"])?;
-    ensure!(
-        has_level_row(&table, HELD) && table.contains(&note),
-        "{table}"
-    );
-    let status: Value =
-        serde_json::from_str(&run(&cluster, &["-o", "json", "cluster", "status"])?)?;
-    assert_eq!(status["feature_level"], HELD);
-    let image = cluster.dir().join("held.snap").display().to_string();
-    run(&cluster, &["snapshot", "save", &image])?;
-    let table = run(&cluster, &["snapshot", "status", &image])?;
-    ensure!(has_level_row(&table, HELD), "{table}");
-    ensure!(is_at(&cluster, HELD).await, "the level has risen");
-
-    cluster.limit_feature_level(holder, None)?;
-    until("the level rises", async || {
-        is_at(&cluster, Feature::LATEST_LEVEL).await
-    })
-    .await?;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_file_keeps_old_data_below_the_floor_and_unready() -> anyhow::Result<()> {
+    let (cluster, file) = start_held().await?;
     for node in 0..cluster.len() {
+        cluster.until_logged(node, "leader elected").await?;
+        until("the node says why it is not ready", async || {
+            let readiness = cluster.admin(node, "/readyz").await;
+            readiness.is_ok_and(|(status, why)| status == 503 && why.contains("missing or empty"))
+        })
+        .await?;
+        let web = Web::new(cluster.addresses(node).client).with("holdfast-timeout", "500ms");
+        let refused = web.put("/v1/kv/new", "early").await?;
+        ensure!(refused.status().is_server_error(), "{refused:?}");
+    }
+    ensure!(is_at(&cluster, 18).await, "the level has risen");
+
+    std::fs::write(file, "none")?;
+    for node in 0..cluster.len() {
+        cluster.ready(node).await?;
         cluster
             .until_logged(node, "feature level has risen")
             .await?;
     }
-    ensure!(!run(&cluster, &["check"])?.contains("feature level"));
+    ensure!(is_at(&cluster, FLOOR).await);
+    assert_eq!(cluster.client(0).get("new").await?.value_str(), None);
+    cluster.client(0).set("new", "raised").await?;
+    cluster.stop().await
+}
 
-    // A limit that comes too late lowers nothing, and says so.
-    cluster.limit_feature_level(holder, Some(HELD))?;
-    until("check says that the limit is passed", async || {
-        run(&cluster, &["check"]).is_ok_and(|report| report.contains("It never falls"))
-    })
-    .await?;
-    ensure!(is_at(&cluster, Feature::LATEST_LEVEL).await);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_cluster_starts_at_the_floor_and_shows_it() -> anyhow::Result<()> {
+    let missing = "max_feature_level: {file: /nonexistent/level}";
+    let mut cluster = processes()
+        .shards(SHARDS)
+        .cluster_keys(missing)
+        .configure()?;
+    for node in 0..cluster.len() {
+        cluster.start_node(node).await?;
+    }
+    for node in 0..cluster.len() {
+        cluster.ready(node).await?;
+    }
+    cluster.client(0).set("key", "value").await?;
+    let table = run(&cluster, &["cluster", "status"])?;
+    ensure!(has_level_row(&table, FLOOR), "{table}");
+    let status: Value =
+        serde_json::from_str(&run(&cluster, &["-o", "json", "cluster", "status"])?)?;
+    assert_eq!(status["feature_level"], FLOOR);
+    let image = cluster.dir().join("image").display().to_string();
+    run(&cluster, &["snapshot", "save", &image])?;
+    let table = run(&cluster, &["snapshot", "status", &image])?;
+    ensure!(has_level_row(&table, FLOOR), "{table}");
     cluster.stop().await
 }
 

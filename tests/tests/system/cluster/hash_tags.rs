@@ -99,14 +99,13 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
             incarnation: 7,
             ..Default::default()
         }),
-        // High enough, so that only the rule can be the reason.
-        feature_level: holdfast_proto::Feature::LATEST_LEVEL,
+        feature_level: holdfast_proto::feature_level::FLOOR - 1,
         ..Default::default()
     };
     let mut peer = MembershipServiceClient::connect(address).await?;
     let result = peer.join(request).await?.into_inner().result;
     assert!(
-        matches!(&result, Some(join_response::Result::Refusal(why)) if why.contains("hash tags")),
+        matches!(&result, Some(join_response::Result::Refusal(why)) if why.contains("feature level")),
         "{result:?}"
     );
     cluster.stop().await

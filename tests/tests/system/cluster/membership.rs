@@ -289,7 +289,7 @@ async fn one_name_joins_once() -> anyhow::Result<()> {
                 .join(JoinRequest {
                     member,
                     supports_hash_tags: true,
-                    feature_level: holdfast_proto::Feature::LATEST_LEVEL,
+                    feature_level: holdfast_proto::feature_level::LATEST,
                 })
                 .await
         });

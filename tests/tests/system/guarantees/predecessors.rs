@@ -325,7 +325,6 @@ async fn ac11_a_request_is_signed_by_hawk_and_a_field_or_the_whole_object_is_the
 async fn ac14_upstream_failure_keeps_the_stored_value() -> anyhow::Result<()> {
     const GOOD: &str = "{\"key1\":\"good\"}";
     for wrong in [
-        Behaviour::status(404),
         Behaviour::status(500),
         Behaviour::json("{\"key1\":"),
         Behaviour::json("{\"key2\":\"no such field\"}"),

@@ -13,7 +13,6 @@ pub(in crate::cache) mod variants;
 
 use std::{
     collections::HashMap,
-    slice,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -33,10 +32,7 @@ use parking_lot::RwLock;
 use self::backlog::Backlog;
 use super::{mutation_outcome, propagation::Propagation};
 use crate::{
-    cache::{
-        fanout::require_barriers,
-        router::{Router, tokens::SessionTokens},
-    },
+    cache::router::{Router, tokens::SessionTokens},
     error::Error,
     refresh::Refresher,
     upstream::http::reverse::key,
@@ -241,10 +237,6 @@ impl Purges {
         purges: &[Purge],
         deadline: &Deadline,
     ) -> Vec<Option<Revision>> {
-        let is_supported = require_barriers(slice::from_ref(route), deadline).await;
-        if is_supported.is_err() {
-            return vec![None; purges.len()];
-        }
         let mut revisions = Vec::with_capacity(purges.len());
         for chunk in purges.chunks(ENTRY_COMMANDS_MAX) {
             let commands = chunk.iter().map(|purge| (purge.op(), None)).collect();

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use holdfast_proto::{Feature, peer::SnapshotHeader};
+use holdfast_proto::peer::SnapshotHeader;
 use parking_lot::Mutex;
 
 use super::SnapshotError;
@@ -62,8 +62,6 @@ struct Incoming {
     bytes: u64,
     index: u64,
     mode: InstallMode,
-    /// Whether every member supports discarded states. This replica's own level may be outdated.
-    allows_discard: bool,
 }
 
 enum Attempt {
@@ -103,7 +101,6 @@ impl SnapshotRoom {
             } else {
                 InstallMode::Newer
             },
-            allows_discard: Feature::DiscardedStates.is_in(header.feature_level),
         };
         let (mut attempts, mut shortages) = (0, 0);
         loop {
@@ -140,9 +137,7 @@ impl SnapshotRoom {
                 return Ok(Attempt::Pending(SnapshotError::NoRoom { bytes, room }));
             }
             // The memory engine's quota may be exceeded, but not by a second copy.
-            if incoming.allows_discard {
-                state.discard(incoming.index, incoming.mode)?;
-            }
+            state.discard(incoming.index, incoming.mode)?;
         }
         self.reserved_bytes.fetch_add(bytes, Ordering::AcqRel);
         let total = self.reserved_bytes.clone();
@@ -160,7 +155,7 @@ impl SnapshotRoom {
         has_waited: bool,
     ) -> Result<(), SnapshotError> {
         let (bytes, index, mode) = (incoming.bytes, incoming.index, incoming.mode);
-        let may_discard = incoming.allows_discard && state.may_discard(index, mode);
+        let may_discard = state.may_discard(index, mode);
         let kept = KeptCopies::find(data_dir)?;
         let mut most = room;
         for epochs in 0..=kept.epochs.len() {

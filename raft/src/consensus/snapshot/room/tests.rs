@@ -3,7 +3,7 @@
 use std::fs;
 
 use holdfast_proto::{
-    Feature,
+    feature_level::FLOOR,
     peer::{AppliedRecord, LogId, SnapshotFile},
 };
 
@@ -96,7 +96,7 @@ fn snapshot(size_bytes: u64) -> SnapshotHeader {
             index: APPLIED_INDEX + 1,
         }),
         files: vec![file],
-        feature_level: Feature::DiscardedStates.level(),
+        feature_level: FLOOR,
         ..Default::default()
     }
 }
@@ -114,7 +114,7 @@ async fn node_gives_up_the_least_that_makes_the_snapshot_fit() {
     ];
     // Each deletion of an epoch waits, so the cases run at the same time.
     let checks = cases.map(|(mib, given_up)| async move {
-        let volume = Volume::new(Feature::LATEST_LEVEL);
+        let volume = Volume::new(FLOOR);
         volume.reserve(snapshot(mib * MIB - 1000)).await.unwrap();
         assert_eq!(volume.given_up(), given_up, "{mib} MiB");
     });
@@ -123,7 +123,7 @@ async fn node_gives_up_the_least_that_makes_the_snapshot_fit() {
 
 #[tokio::test]
 async fn epoch_stays_if_space_is_freed_late() {
-    let volume = Volume::new(Feature::LATEST_LEVEL);
+    let volume = Volume::new(FLOOR);
     let free_late = async {
         volume.room.space.other_holders.requested().await;
         tokio::time::sleep(RETRY_PAUSE * 2).await;
@@ -138,7 +138,7 @@ async fn epoch_stays_if_space_is_freed_late() {
 async fn epoch_stays_while_it_may_be_the_only_other_copy() {
     let cases: [(usize, bool); 2] = [(1, false), (0, true)];
     let checks = cases.map(|(members, is_next)| async move {
-        let volume = Volume::new(Feature::LATEST_LEVEL);
+        let volume = Volume::new(FLOOR);
         let holders = &volume.room.space.other_holders;
         holders.set(Some(HolderCount { members, is_next }));
         let refused = volume.reserve(snapshot(9 * MIB)).await;
@@ -153,7 +153,7 @@ async fn epoch_stays_while_it_may_be_the_only_other_copy() {
 
 #[tokio::test]
 async fn next_member_gives_up_its_epoch_to_copy_a_sole_holder() {
-    let volume = Volume::new(Feature::LATEST_LEVEL);
+    let volume = Volume::new(FLOOR);
     volume.room.space.other_holders.set(Some(HolderCount {
         members: 1,
         is_next: true,
@@ -164,7 +164,7 @@ async fn next_member_gives_up_its_epoch_to_copy_a_sole_holder() {
 
 #[tokio::test]
 async fn nothing_is_given_up_for_a_snapshot_that_cannot_fit() {
-    let volume = Volume::new(Feature::LATEST_LEVEL);
+    let volume = Volume::new(FLOOR);
     let mut overflowing = snapshot(u64::MAX);
     overflowing.files.extend(snapshot(2).files);
     for header in [snapshot(23 * MIB), snapshot(u64::MAX / 2), overflowing] {
@@ -186,10 +186,8 @@ async fn state_stays_if_the_snapshot_cannot_replace_it_or_a_rollback_would_misre
         index: APPLIED_INDEX - 1,
     });
     repair.repair = true;
-    let mut during_upgrade = needs_state();
-    during_upgrade.feature_level = Feature::DiscardedStates.level() - 1;
-    for header in [older, repair, during_upgrade] {
-        let volume = Volume::new(Feature::DiscardedStates.level() - 1);
+    for header in [older, repair] {
+        let volume = Volume::new(FLOOR);
         assert!(volume.reserve(header).await.is_err());
         assert!(volume.given_up().is_empty());
     }
@@ -198,7 +196,7 @@ async fn state_stays_if_the_snapshot_cannot_replace_it_or_a_rollback_would_misre
 #[tokio::test]
 async fn replica_that_missed_the_new_level_discards_and_records_it() {
     let stores = Stores::memory();
-    let state = state_at(&stores, Feature::DiscardedStates.level() - 1);
+    let state = state_at(&stores, 11);
     let space = Arc::new(DiskSpace::open(None, MIB).unwrap());
     let room = SnapshotRoom::new(stores.clone(), space);
     room.reserve(&state, &snapshot(2 * MIB)).await.unwrap();
@@ -206,15 +204,12 @@ async fn replica_that_missed_the_new_level_discards_and_records_it() {
     let reopened = State::unloaded(&stores, 0, MIB).unwrap();
     assert!(reopened.is_discarded());
     assert_eq!(reopened.applied().index, APPLIED_INDEX);
-    assert_eq!(
-        reopened.applied_record().feature_level,
-        Feature::DiscardedStates.level()
-    );
+    assert_eq!(reopened.applied_record().feature_level, FLOOR);
 }
 
 #[tokio::test]
 async fn snapshot_waits_for_the_space_of_another() {
-    let volume = Volume::new(Feature::LATEST_LEVEL);
+    let volume = Volume::new(FLOOR);
     let first = volume.reserve(snapshot(MIB * 3 / 4)).await.unwrap();
     let second = tokio::time::timeout(RETRY_PAUSE * 3, volume.reserve(snapshot(MIB / 2)));
     assert!(second.await.is_err(), "both were admitted");
@@ -226,7 +221,7 @@ async fn snapshot_waits_for_the_space_of_another() {
 #[tokio::test]
 async fn memory_engine_holds_two_copies_only_within_its_quota() {
     let stores = Stores::memory();
-    let state = state_at(&stores, Feature::LATEST_LEVEL);
+    let state = state_at(&stores, FLOOR);
     let space = Arc::new(DiskSpace::open(None, 6 * MIB).unwrap());
     space.set_used(4 * MIB);
     let room = SnapshotRoom::new(stores, space);

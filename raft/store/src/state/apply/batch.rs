@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Key, Revision, Scope,
+    Key, Revision, Scope,
     limits::TOMBSTONE_KEPT,
     peer::{
         AppliedRecord, BarrierRecord, Done, EntryRecord, Fenced, LeaseRecord, LogId, Membership,
@@ -34,6 +34,7 @@ use crate::{
         read::{joined, read_row, with_value_row},
         record::{self, BadRecord, DueKind, FORMAT},
         removals::Removals,
+        rules::ApplyRule,
         txn::{
             TxnCost,
             records::{Stamp, is_live},
@@ -522,7 +523,8 @@ impl ApplyBatch<'_> {
         record: &EntryRecord,
         value: &[u8],
     ) -> Entry {
-        if !Feature::InlineValues.is_in(self.applied.feature_level) || !record::fits_inline(record)
+        if !ApplyRule::InlineValues.holds_at(self.applied.feature_level)
+            || !record::fits_inline(record)
         {
             let entry = Entry::split(key, record, Some(value));
             if record.patch.is_some() {
@@ -555,10 +557,10 @@ impl ApplyBatch<'_> {
     /// Returns the `swept_at_ms` of a record whose key has its expiry row at `old`.
     fn swept_at(&self, old: Option<Millis>, new: &EntryRecord) -> Millis {
         let level = self.applied.feature_level;
-        if !Feature::SweepTimes.is_in(level) {
+        if !ApplyRule::SweepTimes.holds_at(level) {
             return 0;
         }
-        old.filter(|_| Feature::EarlyExpiryRows.is_in(level))
+        old.filter(|_| ApplyRule::EarlyExpiryRows.holds_at(level))
             .filter(|&at| record::keeps_early_row(at, new, self.applied.log_time_ms))
             .unwrap_or_else(|| record::swept_at(old, new))
     }
@@ -663,7 +665,7 @@ impl ApplyBatch<'_> {
     /// Replaces a fence with a shard-wide one at `revision`. Older fetches may still be in flight:
     /// the fence may have been removed early, or log time may have jumped forward.
     pub(crate) fn raise_shard_fence(&mut self, revision: Revision) {
-        if Feature::Revalidation.is_in(self.applied.feature_level) {
+        if ApplyRule::ShardFence.holds_at(self.applied.feature_level) {
             let applied = &mut self.applied;
             applied.unfenced_revision = applied.unfenced_revision.max(revision);
         }

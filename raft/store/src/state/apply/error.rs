@@ -2,7 +2,7 @@
 
 use std::io;
 
-use holdfast_proto::Feature;
+use holdfast_proto::feature_level;
 
 use crate::state::record::{BadRecord, FORMAT};
 
@@ -20,7 +20,7 @@ pub enum ApplyError {
     Damaged { index: u64, reason: String },
     #[error(
         "the cluster's feature level is {level}, but this version supports up to {}; upgrade this node",
-        Feature::LATEST_LEVEL
+        feature_level::LATEST
     )]
     FeatureLevel { level: u32 },
     #[error("cannot read the state: {0}")]

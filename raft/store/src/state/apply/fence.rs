@@ -4,12 +4,13 @@
 //! An invalidation only says that older values are stale. The result is newer than the stored value, so it
 //! is stored as stale too. Otherwise a key that is invalidated faster than it is fetched would never update.
 
-use holdfast_proto::{Feature, Key, Revision, peer::EntryRecord};
+use holdfast_proto::{Key, Revision, peer::EntryRecord};
 
 use super::{
     batch::{ApplyBatch, ExistingEntry},
     error::ApplyError,
 };
+use crate::state::rules::ApplyRule;
 
 /// The strongest change to a key since a fetch or lease began, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,7 +82,7 @@ impl ApplyBatch<'_> {
     }
 
     pub(super) fn stores_overtaken(&self) -> bool {
-        Feature::OvertakenResults.is_in(self.applied.feature_level)
+        ApplyRule::OvertakenResults.holds_at(self.applied.feature_level)
     }
 
     fn verdict(&self, began_at: Revision, changed: Revision, written: Revision) -> Overtaken {

@@ -23,7 +23,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Key, Revision, Scope, content_hash,
+    Key, Revision, Scope, content_hash, feature_level,
     limits::TOMBSTONE_KEPT,
     peer::{
         self, AppliedRecord, Command, CommitFetch, Conflict, EntryRecord, ExtendStaleIfError,
@@ -51,6 +51,7 @@ use super::{
     feed::{ChangeKind, KeyChange},
     hash,
     record::{FORMAT, needs_refiling},
+    rules::ApplyRule,
     txn::records::{at, may_set, may_touch},
     write::Writer,
 };
@@ -146,7 +147,7 @@ impl State {
             // Log time is 0 before a shard's first stamp.
             let starts_period = period != previous
                 && previous != 0
-                && Feature::IdleTicks.is_in(batch.applied.feature_level);
+                && ApplyRule::HashesByLogTime.holds_at(batch.applied.feature_level);
             if starts_period || log_id.index.is_multiple_of(HASH_EVERY) {
                 hashes.push(StateHash {
                     index: log_id.index,
@@ -340,9 +341,8 @@ impl ApplyBatch<'_> {
         if !may_set(set, live_version) {
             return Ok(self.conflict(live_version));
         }
-        // Older members ignore `keep_ttl`, so it takes effect only once none is left.
-        let kept =
-            live.filter(|_| set.keep_ttl && Feature::KeepTtl.is_in(self.applied.feature_level));
+        let kept = live
+            .filter(|_| set.keep_ttl && ApplyRule::KeepTtl.holds_at(self.applied.feature_level));
         let record = Some(self.next_stamp().set(set, kept));
         self.write_alone(
             &key,
@@ -674,7 +674,7 @@ impl ApplyBatch<'_> {
                 if now >= tombstone.expires_at_ms {
                     self.remove_tombstone(&key, &tombstone);
                     self.raise_shard_fence(tombstone.revision);
-                } else if Feature::EarlyTombstoneRetirement.is_in(self.applied.feature_level) {
+                } else if ApplyRule::EarlyTombstoneRetirement.holds_at(self.applied.feature_level) {
                     // This fence can be recent, so it spares the keys that have an entry.
                     self.remove_tombstone(&key, &tombstone);
                     let fence = &mut self.applied.absent_fence_revision;
@@ -773,7 +773,7 @@ impl ApplyBatch<'_> {
     }
 
     fn raise_feature_level(&mut self, level: u32) -> Result<Outcome, ApplyError> {
-        if level > Feature::LATEST_LEVEL {
+        if level > feature_level::LATEST {
             return Err(ApplyError::FeatureLevel { level });
         }
         self.set_feature_level(level);

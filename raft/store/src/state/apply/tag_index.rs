@@ -4,21 +4,21 @@
 //! added by the leader's [`IndexTags`] commands, and the index is used only once those have ended.
 
 use bytes::Bytes;
-use holdfast_proto::{
-    Feature,
-    peer::{IndexTags, LogId, Outcome, TagIndexRecord},
-};
+use holdfast_proto::peer::{IndexTags, LogId, Outcome, TagIndexRecord};
 
 use super::{batch::ApplyBatch, error::ApplyError, key};
 use crate::{
-    state::record::{self, FORMAT},
+    state::{
+        record::{self, FORMAT},
+        rules::ApplyRule,
+    },
     storage::Family,
 };
 
 impl ApplyBatch<'_> {
     /// Updates a key's rows, skipping those that do not change.
     pub(super) fn move_tag_rows(&mut self, key: &[u8], old: &[String], new: &[String]) {
-        if !Feature::TagIndex.is_in(self.applied.feature_level) || old == new {
+        if !ApplyRule::TagIndex.holds_at(self.applied.feature_level) || old == new {
             return;
         }
         for tag in old.iter().filter(|tag| !new.contains(tag)) {
@@ -51,7 +51,7 @@ impl ApplyBatch<'_> {
 
     /// Skips the backfill in a shard that has never had an entry.
     pub(super) fn complete_empty_tag_index(&mut self) {
-        if Feature::TagIndex.is_in(self.applied.feature_level) && self.applied.revision == 0 {
+        if ApplyRule::TagIndex.holds_at(self.applied.feature_level) && self.applied.revision == 0 {
             self.put_tag_index_progress(&TagIndexRecord {
                 next: Bytes::new(),
                 is_complete: true,

@@ -17,8 +17,7 @@
 //! kept, because an entry is stale from the first one after its last change. Beyond a few, every
 //! other one is dropped, so some entries count as stale from a slightly later time.
 //!
-//! From feature level 10 on, only a reserved prefix covers keys outside database 0. Earlier releases
-//! treat those keys like any other, and apply must do the same while one of them may be a member.
+//! Only a reserved prefix covers keys outside database 0.
 //!
 //! [`Settle`]: holdfast_proto::peer::Settle
 
@@ -34,14 +33,14 @@ use std::{
 
 use arc_swap::ArcSwap;
 use holdfast_proto::{
-    Feature, Revision, Scope, database,
+    Revision, Scope, database,
     limits::{PREFIX_BARRIERS_MAX, TAG_BARRIERS_MAX, TOMBSTONE_KEPT},
     peer::{AppliedRecord, BarrierRecord, EntryRecord, Invalidation},
     timeline::{FOREVER, Millis, Timeline, after},
 };
 
 use self::{prefixes::PrefixTree, tags::TagBarriers};
-use super::record;
+use super::{record, rules::ApplyRule};
 use crate::storage::{Family, StateStore};
 
 /// The maximum number of earlier Invalidates kept per scope.
@@ -118,7 +117,7 @@ impl BarrierCount {
 pub(super) fn count_max(scope: &Scope, feature_level: u32) -> usize {
     match scope {
         Scope::All => 1,
-        Scope::Prefix(_) if !Feature::MorePrefixBarriers.is_in(feature_level) => {
+        Scope::Prefix(_) if !ApplyRule::MorePrefixBarriers.holds_at(feature_level) => {
             PREFIX_BARRIERS_MAX
         }
         Scope::Prefix(_) | Scope::Tag(_) => TAG_BARRIERS_MAX,
@@ -159,7 +158,7 @@ impl Barriers {
     /// Takes effect at once, so that every replica switches at the same command.
     pub(super) fn set_feature_level(&self, level: u32) {
         self.has_databases
-            .store(Feature::Databases.is_in(level), Ordering::SeqCst);
+            .store(ApplyRule::Databases.holds_at(level), Ordering::SeqCst);
     }
 
     /// Returns whether only reserved prefixes cover `key`.
@@ -369,7 +368,7 @@ pub(super) fn old_at_ms(barrier: &BarrierRecord) -> Millis {
 pub(super) fn may_retire(barrier: &BarrierRecord, applied: &AppliedRecord) -> bool {
     let is_settled = revision(barrier) <= applied.settled_revision;
     applied.log_time_ms >= old_at_ms(barrier)
-        || (is_settled && Feature::EarlyBarrierRetirement.is_in(applied.feature_level))
+        || (is_settled && ApplyRule::EarlyBarrierRetirement.holds_at(applied.feature_level))
 }
 
 /// The combined effect of barriers on one entry, independent of the order they are added in.

@@ -5,7 +5,7 @@ use std::{io, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Revision, Scope,
+    Revision, Scope,
     limits::TOMBSTONE_KEPT,
     peer::{EntryRecord, IndexTags, TagIndexRecord},
     timeline::{self, FOREVER, Millis},
@@ -133,9 +133,6 @@ impl State {
 
     /// Returns the size of the barriers that should be retired early.
     pub fn excess_barrier_bytes(&self) -> usize {
-        if !Feature::EarlyBarrierRetirement.is_in(self.applied_record().feature_level) {
-            return 0;
-        }
         let memory_bytes = self.memory_bytes_max.load(Ordering::Relaxed);
         let kept = (memory_bytes / MEMORY_DIVISOR).clamp(KEPT_BYTES_MIN, KEPT_BYTES_MAX);
         let bytes = self.generation().barriers.bytes();

@@ -49,7 +49,6 @@ impl MemoryReader {
     }
 
     /// Loads the caller's own data for a key into the CPU's cache. The address need not be valid.
-    #[doc(hidden)]
     #[inline]
     pub fn prefetch_bytes(address: usize, length: usize) {
         prefetch_range(address, length);

@@ -75,7 +75,6 @@ impl View {
     }
 
     /// Returns the view as if its last change had been at `revision`.
-    #[doc(hidden)]
     pub fn changed_in(mut self, revision: Revision) -> Self {
         self.head.changed = revision;
         self

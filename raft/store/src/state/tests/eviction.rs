@@ -1,7 +1,7 @@
 //! Tests of eviction's fences and of usage accounting.
 
 use holdfast_proto::{
-    Feature, Key,
+    Key,
     limits::CLIENT_IDLE,
     peer::{self, command::Op, outcome},
     v1::RequestId,
@@ -10,6 +10,7 @@ use holdfast_proto::{
 use super::{applied, empty};
 use crate::state::{
     Committed, CommittedPayload,
+    rules::ApplyRule,
     usage::{Quotas, RowKind, entry_bytes, row_bytes},
 };
 
@@ -73,7 +74,7 @@ fn retire(key: &'static str, changed: u64) -> Op {
 
 #[tokio::test]
 async fn retired_tombstone_still_fences_and_spares_stored_keys() {
-    let since = Feature::EarlyTombstoneRetirement.level();
+    let since = ApplyRule::EarlyTombstoneRetirement.level();
     for level in [since - 1, since] {
         let (state, key) = (empty(), Key::new("k").unwrap());
         let apply = |op| applied(&state, 1, 1_000, op).unwrap();

@@ -217,7 +217,7 @@ async fn inline_apply_matches_the_batch_path() {
     let mut rng = StdRng::seed_from_u64(SEED);
     let (fast, batched) = (loaded(), loaded());
     for state in [&fast, &batched] {
-        let level = Feature::LATEST_LEVEL;
+        let level = feature_level::LATEST;
         let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
         applied(state, 1, 1_000, raise);
     }

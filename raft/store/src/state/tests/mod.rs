@@ -18,10 +18,11 @@ mod txn;
 
 use std::{path::Path, time::Duration};
 
-use holdfast_proto::{Feature, peer};
+use holdfast_proto::{feature_level, peer};
 use tokio::time::timeout;
 
 use super::*;
+use crate::state::rules::ApplyRule;
 
 /// Applies one command in a term of its own, to a state of its own.
 pub(super) fn applied(
@@ -119,7 +120,7 @@ async fn a_state_above_the_feature_levels_of_this_version_is_not_opened() {
     let stores = Stores::memory();
     let store = stores.open_state(0).unwrap();
     let newer = AppliedRecord {
-        feature_level: Feature::LATEST_LEVEL + 1,
+        feature_level: feature_level::LATEST + 1,
         ..Default::default()
     };
     let mut batch = crate::storage::StateBatch::default();

@@ -9,7 +9,7 @@ use holdfast_proto::{
 use super::*;
 use crate::state::hash::HashSum;
 
-const LEVEL: u32 = Feature::OvertakenResults.level();
+const LEVEL: u32 = ApplyRule::OvertakenResults.level();
 const NOW: u64 = 5_000;
 const LIFETIME: peer::Lifetime = peer::Lifetime {
     fresh_ms: FOREVER,

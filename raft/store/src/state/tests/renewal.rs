@@ -16,7 +16,7 @@ struct Shard(Arc<State>);
 impl Shard {
     fn new() -> Self {
         let shard = Self(empty());
-        let level = Feature::RenewedLeases.level();
+        let level = feature_level::FLOOR;
         shard.apply(0, Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level }));
         shard
     }

@@ -1,7 +1,7 @@
 //! Tests of transactions in the state machine.
 
 use holdfast_proto::{
-    Feature, Key, Scope, content_hash,
+    Key, Scope, content_hash,
     peer::{
         TxnError, TxnOp, TxnOutcome, command::Op, outcome, txn_modify::Change as Modify, txn_op,
     },
@@ -12,6 +12,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::*;
 use crate::state::hash::HashSum;
+use crate::state::rules::ApplyRule;
 
 const NOW: Millis = 1_000;
 const MIB: usize = 1 << 20;
@@ -473,8 +474,8 @@ async fn outcomes_do_not_depend_on_batches_memory_or_restarts() {
 #[test]
 fn hashes_are_guarded_only_from_their_feature_level() {
     for (level, error) in [
-        (Feature::RedisHashes.level() - 1, TxnError::Unspecified),
-        (Feature::RedisHashes.level(), TxnError::WrongType),
+        (ApplyRule::RedisHashes.level() - 1, TxnError::Unspecified),
+        (ApplyRule::RedisHashes.level(), TxnError::WrongType),
     ] {
         let state = empty();
         let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
@@ -506,7 +507,7 @@ fn hashes_are_guarded_only_from_their_feature_level() {
 #[test]
 fn failed_hash_edits_count_against_the_limit_on_work() {
     let state = empty();
-    let level = Feature::RedisHashes.level();
+    let level = ApplyRule::RedisHashes.level();
     let raise = Op::RaiseFeatureLevel(peer::RaiseFeatureLevel { level });
     applied(&state, 1, NOW, raise);
     let large = redis_hash::encode([(&b"a"[..], &vec![b'x'; MIB][..])]);

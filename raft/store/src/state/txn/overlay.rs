@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use holdfast_proto::{
-    Feature, Revision, content_hash,
+    Revision, content_hash, feature_level,
     limits::{TXN_BYTES_MAX, VALUE_BYTES_MAX},
     peer::{
         EntryRecord, HashAction, HashEdit, Set, TxnCopy, TxnError, TxnGet, TxnModify, TxnOp,
@@ -23,6 +23,7 @@ use super::{
     numbers::{DECIMAL_BYTES_MAX, Decimal, INTEGER_BYTES_MAX, parse_integer},
     records::{self, Stamp},
 };
+use crate::state::rules::ApplyRule;
 
 /// An upper bound on the encoded size of a result, without the contents of its entry and value.
 const RESULT_BYTES: u64 = 32;
@@ -112,7 +113,7 @@ impl Overlay {
         };
         Self::with_limits(
             Stamp { revision, now },
-            Feature::LATEST_LEVEL,
+            feature_level::LATEST,
             cost_max,
             u64::MAX,
         )
@@ -551,7 +552,7 @@ impl Overlay {
 
     fn is_hash(&self, key: &[u8]) -> bool {
         let is_hash = |live: &EntryRecord| live.content_type == redis_hash::CONTENT_TYPE;
-        Feature::RedisHashes.is_in(self.feature_level) && self.live(key).is_some_and(is_hash)
+        ApplyRule::RedisHashes.holds_at(self.feature_level) && self.live(key).is_some_and(is_hash)
     }
 
     fn is_modified(&self, key: &[u8]) -> bool {

@@ -3,7 +3,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_proto::Feature;
 use tokio::sync::Notify;
 
 use super::{ENTRY_OVERHEAD_BYTES, unsigned};
@@ -97,13 +96,7 @@ impl State {
         let counts = generation.usage.0.lock();
         let rows = &counts.sums.rows;
         let excess = rows.of(RowKind::Tombstone).saturating_sub(self.allowance());
-        let retired = u64::from(self.can_retire_tombstones()) * excess;
-        rows.total() - retired + counts.client_bytes
-    }
-
-    /// Returns true if all members support removing tombstones before they expire.
-    pub fn can_retire_tombstones(&self) -> bool {
-        Feature::EarlyTombstoneRetirement.is_in(self.applied_record().feature_level)
+        rows.total() - excess + counts.client_bytes
     }
 
     pub fn allowance(&self) -> u64 {

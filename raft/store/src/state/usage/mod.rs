@@ -161,13 +161,11 @@ impl Quotas {
         self.add(self.classes.iter().zip(class_bytes).map(change));
     }
 
-    #[doc(hidden)]
     pub fn signal_pressure(&self) {
         self.pressure.notify_one();
     }
 
     /// Counts the evictions that were applied since the last call as in progress until `until`.
-    #[doc(hidden)]
     pub fn observe_evictions(&self, until: Duration) {
         for class in &self.classes {
             if class.has_evicted.swap(false, Ordering::Relaxed) {
@@ -176,13 +174,11 @@ impl Quotas {
         }
     }
 
-    #[doc(hidden)]
     #[inline]
     pub fn has_full_class(&self) -> bool {
         self.classes.iter().any(|class| class.is_at(100))
     }
 
-    #[doc(hidden)]
     #[inline]
     pub fn refuses(&self, class: usize) -> bool {
         let class = self.classes.get(class);
@@ -190,7 +186,6 @@ impl Quotas {
     }
 
     /// Returns the key's class, if that has a quota.
-    #[doc(hidden)]
     pub fn class_of(&self, key: &[u8]) -> Option<(usize, &ClassQuota)> {
         let index = (self.classify)(key)?;
         let class = self.classes.get(index)?;
