@@ -166,15 +166,13 @@ test-image: shipping
 earlier: deps
 	@sh .ci/earlier
 
-# The get-or-load scenarios support servers from 0.1.2 on.
 test-upgrade: earlier tools
-	@HOLDFAST_EARLIER="$$(cd "$(TARGET)/earlier$${EARLIER:+-$$EARLIER}" && pwd)" $(CARGO) test $(ALL) --test upgrade
+	@HOLDFAST_EARLIER="$$(cd "$(TARGET)/earlier" && pwd)" $(CARGO) test $(ALL) --test upgrade
 	@$(CARGO) build $(ALL) $(BINARIES) --bin loading-driver
 	@.ci/test-clients
 	@.ci/client-go build-driver
 	@.ci/client-typescript build-driver
-	@earlier="$(TARGET)/earlier$${EARLIER:+-$$EARLIER}"; grep -qx 'version = "0\.1\.[01]"' "$$earlier/source/Cargo.toml" || \
-	HOLDFAST_BIN="$$earlier" "$(TARGET)/tools/bin/python" -B -m pytest -q tests/loading
+	@HOLDFAST_BIN="$(TARGET)/earlier" "$(TARGET)/tools/bin/python" -B -m pytest -q tests/loading -m 'not current_server'
 
 test-django: deps
 	@.ci/install servers

@@ -27,8 +27,6 @@ jobs:
           - {name: waits, cache: server, command: make bench-waits}
           - {name: client-packages, cache: server, command: make test-client-packages}
           - {name: upgrade, cache: upgrade, command: make test-upgrade}
-          - {name: upgrade-level-18, cache: upgrade-level-18, command: make test-upgrade EARLIER=fb8ae4a5}
-          - {name: upgrade-oldest, cache: upgrade-oldest, command: make test-upgrade EARLIER=d655ef6}
           - {name: kubernetes, cache: kubernetes, command: make test-kubernetes}
           - {name: package, cache: package, command: make test-package}
           # The runner's engine cannot mount the container's files. If no engine answers, the test starts its own.

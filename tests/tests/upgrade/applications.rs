@@ -45,7 +45,7 @@ policies:
   - {{match: \"new/*\", upstream: users, ttl: 1h}}",
         origin.url("/{1}")
     );
-    Ok((origin, configuration))
+    Ok((origin, super::versioned(&configuration)))
 }
 
 impl Applications {

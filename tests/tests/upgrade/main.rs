@@ -4,8 +4,6 @@
 #![forbid(unsafe_code)]
 
 mod applications;
-mod counters;
-mod hashes;
 mod placement;
 mod proxy;
 mod rollback;
@@ -13,6 +11,7 @@ mod rollback;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use holdfast_client::Consistency;
 use holdfast_tests::{
     cluster::{Cluster, Place, Programs, Setup, until},
     writes::Writes,
@@ -51,6 +50,11 @@ fn earlier() -> anyhow::Result<Programs> {
 
 fn setup(programs: Programs) -> Setup {
     Setup::new(programs, Place::Processes).in_memory()
+}
+
+/// Returns `yaml` with the line that release 0.1.4 needs for today's behaviour.
+fn versioned(yaml: &str) -> String {
+    format!("version: 2\n{yaml}")
 }
 
 /// The feature level that a cluster of these alone is raised to.
@@ -355,6 +359,17 @@ async fn empty_nodes_of_both_versions_form_one_cluster() -> anyhow::Result<()> {
         }
         for node in [1, 2] {
             assert_eq!(cluster.metric(node, LEVEL, &[]).await?, common_level);
+        }
+        for node in 0..cluster.len() {
+            let read = cluster
+                .client(node)
+                .get("k")
+                .consistency(Consistency::Linearizable)
+                .await?;
+            assert_eq!(
+                read.answer.version, 3,
+                "the founders began at different revisions"
+            );
         }
         let is_todays = [1, 2].map(|node| cluster.log_of(node).contains("proposing to form"));
         cluster.stop().await?;

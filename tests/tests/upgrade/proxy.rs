@@ -16,10 +16,9 @@ use holdfast_tests::{
 
 use super::{
     TODAY, earlier, lead, level_of, replace, rollback::replace_with_limit, setup, until_raised,
+    versioned,
 };
 
-/// The level of the first release with `fallback` and `per_caller`.
-const FALLBACK_LEVEL: f64 = 18.0;
 const ACCOUNT: &str = "stripe-account";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,9 +29,7 @@ async fn mixed_cluster_serves_reads_writes_and_an_outage() -> anyhow::Result<()>
         let count = writes.fetch_add(added, Ordering::Relaxed) + added;
         Answer::text(count.to_string()).header("cache-control", control_of(&request.target))
     }));
-    let Some((mut cluster, proxies)) = start_earlier(&origin).await? else {
-        return Ok(());
-    };
+    let (mut cluster, proxies) = start_earlier(&origin).await?;
     for proxy in &proxies {
         assert_eq!(proxy.get("/copy").await?.body(), "0");
     }
@@ -75,9 +72,7 @@ async fn stored_response_serves_only_its_account_after_the_upgrade() -> anyhow::
             .header("cache-control", control_of(&request.target))
             .header("vary", "origin")
     }));
-    let Some((mut cluster, proxies)) = start_earlier(&origin).await? else {
-        return Ok(());
-    };
+    let (mut cluster, proxies) = start_earlier(&origin).await?;
     // One reads the shared cache, and one its own.
     let callers = |proxy: &Web| {
         let with_key = proxy.clone().with("authorization", "Bearer platform-key");
@@ -121,9 +116,7 @@ async fn mixed_cluster_relays_what_it_cannot_store() -> anyhow::Result<()> {
         "/cookie",
         Behaviour::by_request(|_| Answer::text("own").header("set-cookie", "id=1")),
     );
-    let Some((mut cluster, proxies)) = start_earlier(&origin).await? else {
-        return Ok(());
-    };
+    let (mut cluster, proxies) = start_earlier(&origin).await?;
     replace(&mut cluster, 0, TODAY).await?;
     for leader in [0, 1] {
         lead(&cluster, leader).await?;
@@ -145,9 +138,7 @@ async fn held_cluster_calls_once_and_its_responses_survive_a_rollback() -> anyho
         Answer::text("held").header("cache-control", control_of(&request.target))
     }));
     origin.respond_at("/large", Behaviour::text(large.clone()));
-    let Some((mut cluster, proxies)) = start_earlier(&origin).await? else {
-        return Ok(());
-    };
+    let (mut cluster, proxies) = start_earlier(&origin).await?;
     let held = level_of(earlier()?).await? as u32;
     for node in 0..cluster.len() {
         replace_with_limit(&mut cluster, node, TODAY, Some(held)).await?;
@@ -193,15 +184,12 @@ fn control_of(target: &str) -> &'static str {
     }
 }
 
-/// Starts the earlier release with a proxy on each node. Returns `None` if it lacks the proxy's settings.
-async fn start_earlier(origin: &Origin) -> anyhow::Result<Option<(Cluster, Vec<Web>)>> {
+/// Starts the earlier release with a proxy on each node.
+async fn start_earlier(origin: &Origin) -> anyhow::Result<(Cluster, Vec<Web>)> {
     let level = level_of(earlier()?).await?;
-    if level < FALLBACK_LEVEL {
-        return Ok(None);
-    }
     let url = origin.url("/");
     let upstream = format!("upstreams: {{api: {{http: {{url: \"{url}\"}}}}}}");
-    let mut cluster = setup(earlier()?).extra(upstream).configure()?;
+    let mut cluster = setup(earlier()?).extra(versioned(&upstream)).configure()?;
     let addresses = free_ports(cluster.len())?;
     let settings = "upstream: api, allow_writes: true, fallback: all, per_caller: true";
     for (node, address) in addresses.iter().enumerate() {
@@ -218,7 +206,7 @@ async fn start_earlier(origin: &Origin) -> anyhow::Result<Option<(Cluster, Vec<W
     }
     until_raised(&cluster, level).await?;
     let proxies = addresses.into_iter().map(Web::new).collect();
-    Ok(Some((cluster, proxies)))
+    Ok((cluster, proxies))
 }
 
 /// Waits until every node lists `count` keys under `prefix`.

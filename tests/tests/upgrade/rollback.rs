@@ -4,13 +4,16 @@ use std::{convert::Infallible, path::Path, process::Command};
 
 use anyhow::ensure;
 use holdfast_client::Client;
-use holdfast_tests::cluster::{Cluster, Programs, until};
+use holdfast_tests::{
+    cluster::{Cluster, Programs, until},
+    web::Web,
+};
 use tracing::info;
 
 use super::{
     TODAY,
     applications::{Applications, upstream},
-    earlier, level_of, replace, setup, start_as, take_turns, until_raised,
+    earlier, lead, level_of, replace, setup, start_as, take_turns, until_raised,
 };
 
 const SHARDS: u32 = 4;
@@ -95,8 +98,7 @@ async fn earlier_release_joins_only_at_its_own_level() -> anyhow::Result<()> {
     if now == then {
         return cluster.ready(late).await;
     }
-    let refusal =
-        format!("feature level {now}, but the joining node's version supports only {then}");
+    let refusal = format!("does not support the cluster's feature level {now}");
     cluster.until_logged(late, &refusal).await?;
     cluster.use_programs(TODAY);
     let address = cluster.addresses(late).peer.to_string();
@@ -106,6 +108,44 @@ async fn earlier_release_joins_only_at_its_own_level() -> anyhow::Result<()> {
     assert_eq!(client.cluster().status().await?.nodes.len(), 2);
     ensure!(cluster.is_running(late), "the refused node has exited");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_takes_no_writes_while_earlier_members_hold_the_level_below_the_floor()
+-> anyhow::Result<()> {
+    let mut cluster = setup(earlier()?).configure()?;
+    for node in 0..cluster.len() {
+        cluster.limit_feature_level(node, Some(18))?;
+        cluster.start_node(node).await?;
+    }
+    cluster.ready(0).await?;
+    lead(&cluster, 0).await?;
+    cluster.client(0).set("key", "held").await?;
+
+    let upgraded = 2;
+    ensure!(cluster.stop_node(upgraded).await? == Some(0));
+    cluster.limit_feature_level(upgraded, None)?;
+    cluster.use_programs(TODAY);
+    cluster.start_node(upgraded).await?;
+    until("the node says why it is not ready", async || {
+        let readiness = cluster.admin(upgraded, "/readyz").await;
+        readiness.is_ok_and(|(status, why)| status == 503 && why.contains("feature level 18"))
+    })
+    .await?;
+    let web = Web::new(cluster.addresses(upgraded).client).with("holdfast-timeout", "500ms");
+    let refused = web.put("/v1/kv/key", "early").await?;
+    ensure!(refused.status().is_server_error(), "{refused:?}");
+
+    for node in 0..upgraded {
+        cluster.limit_feature_level(node, None)?;
+    }
+    cluster.ready(upgraded).await?;
+    assert_eq!(
+        cluster.client(upgraded).get("key").await?.value_str(),
+        Some("held")
+    );
+    cluster.client(upgraded).set("key", "raised").await?;
+    cluster.stop().await
 }
 
 /// Replaces a node's program. Its file changes while it is stopped, as in the manual.

@@ -9,4 +9,5 @@ pub(crate) mod durability;
 #[cfg(feature = "rocksdb")]
 pub(crate) mod snapshots;
 #[cfg(feature = "rocksdb")]
+mod stored_placement;
 pub(crate) mod stored_releases;
