@@ -44,13 +44,16 @@ func TestReadsFailOverAndReturn(t *testing.T) {
 func TestWritesAndWatchesSurviveTheLeader(t *testing.T) {
 	t.Parallel()
 	nodes := ownCluster(t, 3, nil, nil)
-	status, err := pb.NewClusterServiceClient(connect(t, holdfast.Config{Endpoints: nodes.endpoints}).Conn()).
-		Status(t.Context(), &pb.StatusRequest{})
-	check(t, err)
+	cluster := pb.NewClusterServiceClient(connect(t, holdfast.Config{Endpoints: nodes.endpoints}).Conn())
+	var status *pb.StatusResponse
+	until(t, "there is a leader", func() bool {
+		status, _ = cluster.Status(t.Context(), &pb.StatusRequest{})
+		return status.GetLeader() != ""
+	})
 	leader := int(status.Leader[1] - '0')
 	client := connect(t, holdfast.Config{Endpoints: nodes.endpoints, Region: fmt.Sprint("r", leader)})
 	next := watch(t, client, holdfast.Key("key"), holdfast.WithValues())
-	_, err = next()
+	_, err := next()
 	check(t, err)
 	for i := range 40 {
 		if i == 20 {

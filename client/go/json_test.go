@@ -45,9 +45,7 @@ func TestLoadJSONStoresTheResultWithItsOptions(t *testing.T) {
 	equal(t, stored.Answer.GetTtlMs() <= time.Minute.Milliseconds(), true)
 
 	check(t, second(client.Invalidate(ctx, holdfast.Tag(key))))
-	loaded, err = holdfast.LoadJSON(ctx, client, key, load)
-	check(t, err)
-	equal(t, loaded.State, holdfast.Stale)
+	equal(t, get(t, client, key).State, holdfast.StaleOnError)
 }
 
 func TestLoadJSONReportsNotFound(t *testing.T) {

@@ -22,9 +22,9 @@ func TestRefusedResultRemovesTheOldValue(t *testing.T) {
 		refusal, wantReported string
 		isRemoved             bool
 	}{
-		"tag that is not UTF-8":          {"\xff", "", "INVALID_FIELD", true},
-		"full disk of an earlier leader": {"tag", "DISK_FULL", "DISK_FULL", true},
-		"no permission":                  {"tag", "PERMISSION_DENIED", "", false},
+		"tag that is not UTF-8":       {"\xff", "", "INVALID_FIELD", true},
+		"removal that is refused too": {"tag", "DISK_FULL", "DISK_FULL", false},
+		"no permission":               {"tag", "PERMISSION_DENIED", "", false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

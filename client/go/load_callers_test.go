@@ -87,6 +87,8 @@ func TestImpatientCallersFailNoOthers(t *testing.T) {
 			options := []holdfast.LoadOption{holdfast.TTL(time.Hour)}
 			if i%2 == 0 {
 				options = append(options, holdfast.Foreground())
+			} else {
+				options = append(options, holdfast.Background())
 			}
 			var starts, ends atomic.Int32
 			isImpatient := i%5 != 0
@@ -120,24 +122,29 @@ func TestImpatientCallersFailNoOthers(t *testing.T) {
 	equal(t, served.Load() >= 60 && abandoned.Load() > 0, true)
 }
 
-func TestForegroundRefreshPastItsDeadlineReturnsTheOldValue(t *testing.T) {
-	ctx, client, key := begin(t)
-	setStale(t, client, key, "old")
-	ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
-	defer cancel()
-	var cause error
-	entry, err := client.GetOrLoad(ctx, key, func(ctx context.Context) ([]byte, error) {
-		if _, ok := ctx.Deadline(); !ok {
-			t.Error("the function has no deadline")
-		}
-		<-ctx.Done()
-		cause = ctx.Err()
-		return nil, cause
-	}, holdfast.Foreground())
-	check(t, err)
-	equal(t, string(entry.Value), "old")
-	equal(t, entry.State, holdfast.Stale)
-	equal(t, cause != nil, true)
+func TestRefreshPastItsDeadlineReturnsTheOldValue(t *testing.T) {
+	for state, window := range map[holdfast.State]time.Duration{holdfast.Stale: time.Hour, holdfast.StaleOnError: 0} {
+		t.Run(state.String(), func(t *testing.T) {
+			ctx, client, key := begin(t)
+			set(t, client, key, "old", holdfast.TTL(time.Millisecond), holdfast.StaleWhileRevalidate(window), holdfast.StaleIfError(time.Hour))
+			until(t, "the value is stale", func() bool { return get(t, client, key).State == state })
+			ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
+			defer cancel()
+			var cause error
+			entry, err := client.GetOrLoad(ctx, key, func(ctx context.Context) ([]byte, error) {
+				if _, ok := ctx.Deadline(); !ok {
+					t.Error("the function has no deadline")
+				}
+				<-ctx.Done()
+				cause = ctx.Err()
+				return nil, cause
+			})
+			check(t, err)
+			equal(t, string(entry.Value), "old")
+			equal(t, entry.State, state)
+			equal(t, cause != nil, true)
+		})
+	}
 }
 
 func TestStaleValueTaintsEveryEnclosingLoadOfAnyClient(t *testing.T) {
@@ -170,7 +177,7 @@ func TestContextOfAnEndedLoadIsNotWithinIt(t *testing.T) {
 	})
 	check(t, err)
 	setStale(t, client, key, "old")
-	entry, err := client.GetOrLoad(kept, key, constant("new"))
+	entry, err := client.GetOrLoad(kept, key, constant("new"), holdfast.Background())
 	check(t, err)
 	equal(t, string(entry.Value), "old")
 }

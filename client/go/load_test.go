@@ -126,7 +126,7 @@ func TestOthersStartOverIfTheLoadEndsWithItsStarter(t *testing.T) {
 				cancel()
 				<-left
 				return nil, end(starter)
-			})
+			}, holdfast.Background())
 			close(left)
 			equal(t, err, context.Canceled)
 			equal(t, string((<-<-joined).Value), "own")
@@ -145,7 +145,7 @@ func TestResultOfACancelledLoadIsNotStored(t *testing.T) {
 	loadReleased(t, key)
 }
 
-func TestLoadHasTheValuesOfItsStarterButNoDeadline(t *testing.T) {
+func TestBackgroundLoadHasTheValuesOfItsStarterButNoDeadline(t *testing.T) {
 	ctx, client, key := begin(t)
 	type name struct{}
 	ctx, cancel := context.WithTimeout(context.WithValue(ctx, name{}, "traced"), patience)
@@ -155,7 +155,7 @@ func TestLoadHasTheValuesOfItsStarterButNoDeadline(t *testing.T) {
 			return nil, errors.New("the context has a deadline")
 		}
 		return []byte(ctx.Value(name{}).(string)), nil
-	})
+	}, holdfast.Background())
 	check(t, err)
 	equal(t, string(entry.Value), "traced")
 }
@@ -172,7 +172,7 @@ func TestRefreshOutlivesItsCallButNotTheClient(t *testing.T) {
 		}
 		defer func() { hasReturned = true }()
 		return blocking(started)(ctx)
-	})
+	}, holdfast.Background())
 	cancel()
 	check(t, err)
 	<-started
@@ -187,7 +187,7 @@ func TestCloseDoesNotWaitForALoadThatIgnoresIt(t *testing.T) {
 		client.Close()
 		close(closed)
 		return []byte("too late"), nil
-	})
+	}, holdfast.Background())
 	fails(t, err, holdfast.ErrClosed)
 	<-closed
 	loadReleased(t, key)
@@ -234,7 +234,7 @@ func TestSlowReadThatSucceedsFirstIsUsed(t *testing.T) {
 	check(t, client.Observe(writer.Token()))
 	ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
 	defer cancel()
-	entry, err := client.GetOrLoad(ctx, key, blocking(loading))
+	entry, err := client.GetOrLoad(ctx, key, blocking(loading), holdfast.Background())
 	check(t, err)
 	equal(t, string(entry.Value), "stored")
 }

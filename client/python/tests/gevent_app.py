@@ -28,7 +28,7 @@ def main(endpoint: str, key: str, patch: str) -> None:
         signal.alarm(25)
     runs = []
 
-    @client.cached(key=key)
+    @client.cached(key=key, stale_while_revalidate=600)
     def report() -> int:
         runs.append(None)
         time.sleep(0.2)

@@ -34,7 +34,11 @@ def name_of(query: Any) -> str:
 def test_a_refresh_uses_the_arguments_of_its_call(client: holdfast.Client, key: str, kind: Any, trigger: str) -> None:
     changed, sentinel = threading.Event(), object()
 
-    @client.cached(key=lambda query, _: f"{key}/{name_of(query)}", tags=lambda query, _: [key + name_of(query)])
+    @client.cached(
+        key=lambda query, _: f"{key}/{name_of(query)}",
+        tags=lambda query, _: [key + name_of(query)],
+        stale_while_revalidate=600,
+    )
     def orders(query: Any, resources: list[Any]) -> str:
         assert resources[0].wait(PATIENCE) and resources[1] is sentinel
         return name_of(query)
@@ -53,7 +57,7 @@ def test_a_refresh_uses_the_arguments_of_its_call(client: holdfast.Client, key: 
 
 def test_a_refresh_keeps_the_identity_of_a_constant(client: holdfast.Client, key: str) -> None:
     gold = SlotsQuery(["gold"])
-    price = client.cached(key=key)(lambda tier: 10 if tier == gold else 100)
+    price = client.cached(key=key, stale_while_revalidate=600)(lambda tier: 10 if tier == gold else 100)
     price.set(gold, 0)
     client.invalidate(key)
     assert price(gold) == 0
@@ -67,7 +71,7 @@ def test_a_result_is_dropped_if_a_shared_object_changes_its_key(client: holdfast
     class Shop:
         name = "first"
 
-        @client.cached(key=key + "/{self.name}")
+        @client.cached(key=key + "/{self.name}", stale_while_revalidate=600)
         def title(self) -> str:
             assert changed.wait(PATIENCE)
             return self.name
@@ -88,7 +92,7 @@ def test_arguments_that_cannot_be_copied_are_used_in_the_foreground(client: hold
         def __deepcopy__(self, memo: Any) -> Any:
             raise TypeError("not copyable")
 
-    cached = client.cached(key=key)(name_of)
+    cached = client.cached(key=key, stale_while_revalidate=600)(name_of)
     cached.set(None, "old")
     client.invalidate(key)
     assert cached(Uncopyable(["new"])) == "new"

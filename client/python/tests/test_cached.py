@@ -77,6 +77,15 @@ def test_next_call_waits_for_the_refresh_of_its_invalidation(client: holdfast.Cl
     assert cached() == 2 and source.calls == 2
 
 
+def test_set_result_has_the_default_window(client: holdfast.Client, key: str, source: Source) -> None:
+    cached = client.cached(ttl=60, stale_if_error=0, key=key)(source.__call__)
+    cached.set("set")
+    answer = client.get(key).answer
+    assert round((answer.expires_in - answer.ttl).total_seconds()) == 10
+    client.invalidate(key)
+    assert cached() == 1
+
+
 def test_default_windows_are_independent(client: holdfast.Client, key: str, source: Source) -> None:
     default = client.cached(ttl=60, key=key, stale_if_error=0)(source.__call__)
     default()

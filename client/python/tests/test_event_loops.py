@@ -42,7 +42,7 @@ class Counter:
 @pytest.fixture
 def stale(client: holdfast.Client, cluster: Cluster, key: str) -> Counter:
     client.set(key, "0", ttl=600, stale_while_revalidate=600)
-    counter = Counter(cluster, key)
+    counter = Counter(cluster, key, stale_while_revalidate=600)
     counter.client.see(client.invalidate(key).token)
     return counter
 

@@ -37,8 +37,8 @@ def test_cached_function_chooses_its_ttl_and_tags(client: holdfast.Client, key: 
     assert cached.raw_get().ttl.total_seconds() <= 60
     assert cached.load().state is State.FRESH
     client.invalidate_many(tag=key)
-    entry = cached.load()
-    assert (entry.value, entry.state) == ([1], State.STALE)
+    entry = cached.raw_get()
+    assert (entry.value, entry.state) == ([1], State.STALE_ON_ERROR)
 
 
 def test_not_found_is_none_and_not_the_placeholder(client: holdfast.Client, key: str) -> None:

@@ -74,7 +74,7 @@ def test_a_stale_value_does_not_wait_for_the_lease(connect: Any) -> None:
     with NodeWithoutQuorum(v1.STATE_STALE) as node:
         with connect(node.address, timeout=PATIENCE) as client:
             for _ in range(20):
-                assert client.get_or_load("key", lambda: "new") == b"old"
+                assert client.get_or_load("key", lambda: "new", foreground=False) == b"old"
                 assert node.lease_responses == 0
             node.released.set()
         assert node.lease_responses == 1
@@ -89,7 +89,7 @@ def test_foreground_refreshes_back_off_without_a_quorum(connect: Any, monkeypatc
 
 
 def test_an_explicit_refresh_overtakes_a_background_one(client: holdfast.Client, key: str) -> None:
-    cached = client.cached(key=key)(lambda value: value)
+    cached = client.cached(key=key, stale_while_revalidate=600)(lambda value: value)
     for number in range(10):
         cached.set(None, "old")
         client.invalidate(key)

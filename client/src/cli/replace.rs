@@ -498,7 +498,10 @@ mod tests {
             nodes: vec![node(&mut status(), "b").clone()],
             ..Default::default()
         };
-        removed.nodes[0].problems = vec!["this node was removed from cluster 1".into()];
+        let text = "this node was removed from cluster 1";
+        removed.nodes[0].problems = vec![text.into()];
+        removed.nodes[0].problem_details =
+            vec![v1::NodeProblem::new(v1::ProblemKind::Removed, text)];
         let (mut b_by_d, removed) = (replacement("b", Some("d")), ClusterStatus::from(removed));
         assert_eq!(b_by_d.replacement_of_responder(&removed), None);
         let mut placed = placed_status();

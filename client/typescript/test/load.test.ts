@@ -13,6 +13,8 @@ import { deferred, freeAddress, open, startCluster, until } from "./harness";
 let address: string;
 let admin: string;
 
+const background = { foreground: false };
+
 before(async () => {
   ({ address, admin } = (await startCluster(["a"], { policy_defaults: { error_ttl: "10min" } }))[0]!);
 });
@@ -27,7 +29,7 @@ async function joined(client: Client): Promise<void> {
   for (let count = 0; count < 3; count++) await client.get("absent", { consistency: "linearizable" });
 }
 
-/** Starts a call that the test can abort, and whose loader ignores its signal and ends with `finish`. */
+/** Starts a call that the test can abort, and whose loader ignores its signal, outlives it and ends with `finish`. */
 function start(client: Client, key: string, options: LoadOptions = {}) {
   const [controller, started, finish] = [new AbortController(), deferred<AbortSignal>(), deferred<string | Error>()];
   const loader = async (signal: AbortSignal) => {
@@ -36,7 +38,7 @@ function start(client: Client, key: string, options: LoadOptions = {}) {
     if (result instanceof Error) throw result;
     return result;
   };
-  const result = client.getOrLoad(key, loader, { ...options, signal: controller.signal }).then(String, String);
+  const result = client.getOrLoad(key, loader, { ...background, ...options, signal: controller.signal }).then(String, String);
   return { result, started: started.promise, finish: finish.resolve, abort: () => controller.abort("aborted") };
 }
 
@@ -50,7 +52,7 @@ test("close aborts the loader, releases its lease and ends the worker", async (t
   const abandoned = await abandonedLeases();
   const spawned = once(process, "worker") as Promise<[Worker]>;
   const hang = (signal: AbortSignal) => (started.resolve(signal), deferred<string>().promise);
-  const ended = [1, 2].map(() => assert.rejects(holder.load("close", hang), { reason: "CLOSED" }));
+  const ended = [1, 2].map(() => assert.rejects(holder.load("close", hang, background), { reason: "CLOSED" }));
   const [signal, [worker]] = await Promise.all([started.promise, spawned]);
   await Promise.all([holder.close(), ...ended]);
   assert(signal.aborted);
@@ -98,7 +100,8 @@ test("getOrLoad runs its own loader after a shared not-found", async (t) => {
 
 test("a loader has its caller's async context, also in a background refresh", async (t) => {
   const [client, storage] = [open(t, address), new AsyncLocalStorage<string>()];
-  const load = () => client.getOrLoad("context", () => storage.getStore()!, { ttlMs: 600_000 });
+  const options = { ...background, ttlMs: 600_000, staleWhileRevalidateMs: 600_000 };
+  const load = () => client.getOrLoad("context", () => storage.getStore()!, options);
   assert.equal(String(await storage.run("first", load)), "first");
   await client.invalidate("context");
   assert.equal(String(await storage.run("second", load)), "first");
@@ -120,7 +123,8 @@ test("an additional loader has its own caller's async context and options", asyn
 test("callers that share an aborted signal start no additional loader", async (t) => {
   const [client, controller] = [open(t, address), new AbortController()];
   const loader = t.mock.fn(() => deferred<string>().promise);
-  const calls = [1, 2, 3].map(() => assert.rejects(client.load("signal", loader, { signal: controller.signal })));
+  const options = { ...background, signal: controller.signal };
+  const calls = [1, 2, 3].map(() => assert.rejects(client.load("signal", loader, options)));
   await until("a loader runs", () => loader.mock.callCount());
   await joined(client);
   controller.abort();
@@ -226,7 +230,8 @@ test("work that a loader leaves behind is no longer within it", async (t) => {
   await storeStale(client, "later");
   await start(client, "later/running").started;
   let later!: Promise<Buffer>;
-  await client.load("earlier", () => ((later = resume.promise.then(() => client.getOrLoad("later", () => "new"))), ""));
+  const load = () => client.getOrLoad("later", () => "new", background);
+  await client.load("earlier", () => ((later = resume.promise.then(load)), ""));
   resume.resolve();
   assert.equal(String(await later), "old");
 });

@@ -34,6 +34,8 @@ S = TypeVar("S")
 LIFETIME = timedelta(minutes=10)
 STALE_IF_ERROR = timedelta(days=30)
 REFRESH_TIMEOUT = timedelta(minutes=1)
+#: A Set has no default stale window. Nodes take this length for it, and so end it at an invalidation.
+_DEFAULT_WINDOW_OF_SET = timedelta(milliseconds=9_999)
 
 
 class Rules:
@@ -144,11 +146,12 @@ class Cached(Generic[P, R]):
         """
         *args_of, value = args
         terms = self._rules.terms
+        window = terms.stale_while_revalidate
         return await self._client.set(
             self._key(tuple(args_of), kwargs),
             self._rules.serializer.dumps(value),
             ttl=terms.ttl,
-            stale_while_revalidate=terms.stale_while_revalidate,
+            stale_while_revalidate=_DEFAULT_WINDOW_OF_SET if window is None else window,
             stale_if_error=terms.stale_if_error,
             tags=self._naming.tags(self._bound + tuple(args_of), kwargs),
             content_type=terms.content_type,

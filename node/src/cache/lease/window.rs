@@ -9,6 +9,8 @@ use holdfast_proto::{peer::FailureRecord, timeline::Millis, v1::Origin};
 use holdfast_raft::View;
 
 const DEFAULT_WINDOW: Millis = 10_000;
+/// A Set has no default window. A library that stores a computed value with one sends this length instead.
+const DEFAULT_WINDOW_OF_SET: Millis = 9_999;
 
 /// Where the `stale_while_revalidate` of a computed value comes from.
 #[derive(Debug, Clone, Copy)]
@@ -30,10 +32,12 @@ pub(super) struct RunningLoad {
 
 /// Returns whether an invalidation has ended the stale window of a computed value.
 pub(in crate::cache) fn has_lost_window(view: &View) -> bool {
-    view.timeline().stale_while_revalidate == DEFAULT_WINDOW
-        && view.origin() == Origin::Fetched
-        && view.source() == 0
-        && view.is_invalidated()
+    let default = match view.origin() {
+        Origin::Fetched if view.source() == 0 => DEFAULT_WINDOW,
+        Origin::Plain => DEFAULT_WINDOW_OF_SET,
+        _ => return false,
+    };
+    view.timeline().stale_while_revalidate == default && view.is_invalidated()
 }
 
 impl WindowSource {
