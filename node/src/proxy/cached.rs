@@ -106,7 +106,7 @@ impl<'a> CachedRead<'a> {
 
     async fn answer(&mut self, operation: &Arc<Operation>) -> Result<ProxiedResponse, ProxyError> {
         self.id = rand::random();
-        self.lookup.follow_first_response();
+        self.lookup.choose_key();
         if self.is_head() {
             if let Some(served) = Box::pin(self.serve_head_from_get(operation)).await? {
                 return Ok(served);

@@ -41,6 +41,8 @@ pub(super) struct EntryLookup<'a> {
     proxy: &'a Proxy,
     request: &'a ProxiedRequest,
     trace: &'a Trace,
+    /// The account that the keys include, if they are those of earlier settings.
+    earlier_account: Option<Vec<u8>>,
     /// The keys are those of responses to HEAD.
     is_head: bool,
     /// The key of the variant that the request needs, as far as it is known.
@@ -61,6 +63,7 @@ impl<'a> EntryLookup<'a> {
             proxy,
             request,
             trace,
+            earlier_account: None,
             is_head: false,
             key: Cow::Borrowed(&request.access.key),
         }
@@ -89,6 +92,19 @@ impl<'a> EntryLookup<'a> {
         let entry = self.accept(&variant, (&hits, &staged, &plain), &response)?;
         self.keep_first_response(url);
         Some(entry)
+    }
+
+    /// Turns to the key that this node's memory leads to. A response that earlier settings have stored under
+    /// another key stays in use, so that a reload does not empty the cache.
+    pub(super) fn choose_key(&mut self) {
+        if !self.follow_first_response()
+            && let Some(earlier) = self
+                .earlier_lookups()
+                .into_iter()
+                .find(Self::has_own_response)
+        {
+            *self = earlier;
+        }
     }
 
     /// Returns the lookup of the URL's response to HEAD.
@@ -272,18 +288,19 @@ impl<'a> EntryLookup<'a> {
         }
     }
 
-    /// Turns to the variant that the first response leads to, if that is in memory.
-    pub(super) fn follow_first_response(&mut self) {
+    /// Turns to the variant that the first response leads to. Returns false if that is not in memory.
+    fn follow_first_response(&mut self) -> bool {
         self.key = self.first_key();
         let first = self.peek(&self.key);
         if let Some(variant) = first.as_ref().and_then(|first| self.other_variant(first)) {
             self.keep_first_response(&self.key);
             self.key = Cow::Owned(variant);
         }
+        first.is_some()
     }
 
     /// Returns lookups by the other keys that may hold the request's response: those of variants whose first
-    /// response is gone, and for a HEAD that of the whole response.
+    /// response is gone, those of earlier settings, and for a HEAD that of the whole response.
     fn alternatives(&self) -> Vec<Self> {
         let new = || Self {
             is_head: self.is_head,
@@ -292,7 +309,7 @@ impl<'a> EntryLookup<'a> {
         let mut lookups = Vec::new();
         if self.is_head {
             let mut whole = Self::new(self.proxy, self.request, self.trace);
-            whole.follow_first_response();
+            whole.choose_key();
             lookups.push(whole);
         }
         if self.key == self.first_key() {
@@ -301,7 +318,37 @@ impl<'a> EntryLookup<'a> {
                 lookups.push(Self { key, ..new() });
             }
         }
+        lookups.extend(self.earlier_lookups());
+        let widest = self
+            .request
+            .settings()
+            .widest_account(&self.request.head.headers);
+        if widest != self.keyed_account() {
+            lookups.push(self.keyed_by(widest));
+        }
         lookups
+    }
+
+    /// Returns lookups by the keys from before `vary_headers: all`, and from before any header counted.
+    fn earlier_lookups(&self) -> Vec<Self> {
+        let named = self
+            .request
+            .settings()
+            .named_account(&self.request.head.headers);
+        let mut accounts = vec![named, Vec::new()];
+        accounts.dedup();
+        accounts.retain(|account| account != self.keyed_account());
+        accounts
+            .into_iter()
+            .map(|account| self.keyed_by(account))
+            .collect()
+    }
+
+    fn keyed_by(&self, account: Vec<u8>) -> Self {
+        let mut earlier = Self::new(self.proxy, self.request, self.trace);
+        earlier.earlier_account = Some(account);
+        earlier.follow_first_response();
+        earlier
     }
 
     pub(super) fn has_own_response(&self) -> bool {
@@ -314,8 +361,14 @@ impl<'a> EntryLookup<'a> {
         Some(self.variant_key(&response.other_selection(&self.request.head.headers)?))
     }
 
+    fn keyed_account(&self) -> &[u8] {
+        self.earlier_account
+            .as_deref()
+            .unwrap_or_else(|| self.request.account())
+    }
+
     fn first_key(&self) -> Cow<'a, Key> {
-        if self.is_shared_get() && !self.is_head && self.request.account().is_empty() {
+        if self.is_shared_get() && !self.is_head && self.keyed_account().is_empty() {
             Cow::Borrowed(&self.request.access.key)
         } else {
             Cow::Owned(self.variant_key(b""))
@@ -324,7 +377,7 @@ impl<'a> EntryLookup<'a> {
 
     fn variant_key(&self, selection: &[u8]) -> Key {
         let url = &self.request.access.key;
-        let selection = match (self.request.account(), selection) {
+        let selection = match (self.keyed_account(), selection) {
             (account, _) if self.is_head => {
                 Cow::Owned([HEAD_SELECTION, account, selection].concat())
             }

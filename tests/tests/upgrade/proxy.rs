@@ -106,6 +106,29 @@ async fn stored_response_serves_only_its_account_after_the_upgrade() -> anyhow::
     cluster.stop().await
 }
 
+/// The earlier release could file a body under another caller's request, which every 304 would keep there.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stored_response_is_fetched_in_full_once_after_the_upgrade() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let page = Answer::text("page").header("cache-control", "max-age=600");
+    origin.respond(Behaviour::Answer(page.header("etag", "\"1\"")));
+    let (mut cluster, proxies) = start_earlier(&origin).await?;
+    until_hits(&proxies, "/page").await?;
+    until_stored(&cluster, "api/", 1).await?;
+    for node in 0..cluster.len() {
+        replace(&mut cluster, node, TODAY).await?;
+    }
+    lead(&cluster, 0).await?;
+    let forcing = proxies[0].clone().with("cache-control", "no-cache");
+    for is_conditional in [false, true] {
+        assert_eq!(forcing.get("/page").await?.body(), "page");
+        let request = origin.last_request();
+        let has_validator = request.map(|sent| sent.headers.contains_key("if-none-match"));
+        assert_eq!(has_validator, Some(is_conditional));
+    }
+    cluster.stop().await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mixed_cluster_relays_what_it_cannot_store() -> anyhow::Result<()> {
     let origin = Origin::start().await?;

@@ -16,15 +16,9 @@ impl ProxySettings {
         self.account_of(headers, false)
     }
 
-    fn account_of(&self, headers: &HeaderMap, by_all: bool) -> Vec<u8> {
-        let selecting = headers.iter().filter(|(name, value)| {
-            // The lists of incidental headers take longer to search than those of the headers that are not sent.
-            fields::is_item_range(name.as_ref(), value.as_bytes())
-                || (fields::is_shared(name)
-                    && self.selects(name.as_str(), value.as_bytes(), by_all)
-                    && !fields::is_listed(headers, name))
-        });
-        account::selection(selecting.map(|(name, value)| (name.as_ref(), value.as_bytes())))
+    /// Returns the account that the request would have with `vary_headers: all`.
+    pub(crate) fn widest_account(&self, headers: &HeaderMap) -> Vec<u8> {
+        self.account_of(headers, true)
     }
 
     /// Like [`Self::account`], for the request of a stored response.
@@ -34,6 +28,19 @@ impl ProxySettings {
                 || str::from_utf8(name)
                     .is_ok_and(|name| self.selects(name, value, self.varies_by_all))
         }))
+    }
+
+    fn account_of(&self, headers: &HeaderMap, by_all: bool) -> Vec<u8> {
+        let selecting = headers.iter().filter(|(name, value)| {
+            let is_sent = || fields::is_shared(name) && !fields::is_listed(headers, name);
+            // The lists of incidental headers take longer to search than those of the headers that are not sent.
+            let may_select = !by_all || fields::is_shared(name);
+            fields::is_item_range(name.as_ref(), value.as_bytes())
+                || (may_select
+                    && self.selects(name.as_str(), value.as_bytes(), by_all)
+                    && is_sent())
+        });
+        account::selection(selecting.map(|(name, value)| (name.as_ref(), value.as_bytes())))
     }
 
     /// A wide pattern in `ignore_headers`, such as `x-*`, does not merge well-known accounts.

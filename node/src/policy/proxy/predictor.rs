@@ -45,6 +45,8 @@ impl ProxySettings {
             {
                 return;
             }
+            // The leader may still doubt the denial, and decides by the key's next call.
+            (Disposition::Unshared, status) if has_stored && status.is_client_error() => return,
             (Disposition::Unshared, StatusCode::PARTIAL_CONTENT) => (
                 is_restricted(),
                 whole_length(response).is_none_or(|length| length >= bytes_max),

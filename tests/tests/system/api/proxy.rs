@@ -31,7 +31,7 @@ async fn one_fetch_serves_every_node_through_an_outage() -> anyhow::Result<()> {
     let page = Answer::text("Ada").header("cache-control", "public, max-age=600");
     origin.respond(Behaviour::Answer(page));
     let url = origin.url("/");
-    let config = format!("version: 2\nupstreams: {{api: {{http: {{url: \"{url}\"}}}}}}");
+    let config = format!("upstreams: {{api: {{http: {{url: \"{url}\"}}}}}}");
     let mut cluster = in_process().extra(config).configure()?;
     let proxies = Vec::from_iter(add_proxies(&cluster)?.into_iter().map(Web::new));
     cluster.start_together(&[0, 1, 2]).await?;
