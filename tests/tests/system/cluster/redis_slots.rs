@@ -113,7 +113,8 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
     assert_eq!((status, body.as_str()), (200, "foo"));
     let replicas = cluster.here(0)?.replicas();
     let first = replicas.replica(0).map(|first| first.applied().revision);
-    assert_eq!(first, Some(0), "shard 0 has stored a key");
+    let epoch = replicas.status().await.epoch;
+    assert_eq!(first, Some(epoch), "shard 0 has stored a key");
 
     let mut redis = RespConnection::open(cluster.addresses(1).resp).await?;
     let both = RespReply::Array(vec![RespReply::Ok, RespReply::Ok]);
@@ -145,7 +146,7 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
     let mut peer = MembershipServiceClient::connect(address).await?;
     let result = peer.join(request).await?.into_inner().result;
     assert!(
-        matches!(&result, Some(join_response::Result::Refusal(why)) if why.contains("`redis`")),
+        matches!(&result, Some(join_response::Result::Refusal(why)) if why.contains("feature level")),
         "{result:?}"
     );
     cluster.stop().await

@@ -23,9 +23,12 @@ async fn a_follower_behind_the_log_catches_up_by_one_snapshot() -> anyhow::Resul
         .await?;
     Readers::prepare(&cluster.client(0)).await?;
     let (leader, behind) = (cluster.leader().await?, cluster.follower().await?);
+    let steady = revision(&cluster, leader).await?;
     cluster
         .until("the follower has the steady key", async || {
-            revision(&cluster, behind).await.is_ok_and(|at| at > 0)
+            revision(&cluster, behind)
+                .await
+                .is_ok_and(|at| at >= steady)
         })
         .await?;
 

@@ -610,7 +610,10 @@ async fn batch_get_has_per_key_results() {
         }
     }
     let token = Token::decode(&response.token).unwrap().unwrap();
-    assert!((0..3).all(|shard| token.revision(shard) > 0), "{token:?}");
+    assert!(
+        (0..3).all(|shard| token.revision(shard) > token.epoch()),
+        "{token:?}"
+    );
     cluster.stop().await.unwrap();
 }
 

@@ -248,6 +248,7 @@ async fn slow_watcher_fails_with_too_slow() -> anyhow::Result<()> {
     for _ in 0..MORE_THAN_KEPT + 20 {
         client.set("k", vec![7_u8; MIB]).await?;
     }
+    let first = began.revision(0);
     let mut record = Record::from(began, 1);
     let error = loop {
         match tokio::time::timeout(PATIENCE, slow.next())
@@ -259,7 +260,7 @@ async fn slow_watcher_fails_with_too_slow() -> anyhow::Result<()> {
         }
     };
     assert_eq!(error.reason(), reason::TOO_SLOW, "{error}");
-    let read = record.last[&0];
+    let read = record.last[&0] - first;
     ensure!(read < 60, "{read} were kept for it");
     // Others are not hindered.
     ensure!(client.get("k").await?.answer.value.is_some());
