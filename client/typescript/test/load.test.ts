@@ -38,7 +38,9 @@ function start(client: Client, key: string, options: LoadOptions = {}) {
     if (result instanceof Error) throw result;
     return result;
   };
-  const result = client.getOrLoad(key, loader, { ...background, ...options, signal: controller.signal }).then(String, String);
+  const result = client
+    .getOrLoad(key, loader, { ...background, ...options, signal: controller.signal })
+    .then(String, String);
   return { result, started: started.promise, finish: finish.resolve, abort: () => controller.abort("aborted") };
 }
 

@@ -28,7 +28,10 @@ async function writesAfter(t: TestContext, reasons: string[]): Promise<string[]>
       writes.push(request.unstorableReason || "value");
       done(reason ? refusal(reason) : null, {});
     },
-    AbandonLease: ({ request }, done) => (writes.push(request.failed ? "fail" : "abandon"), done(null, { existed: true })),
+    AbandonLease: ({ request }, done) => (
+      writes.push(request.failed ? "fail" : "abandon"),
+      done(null, { existed: true })
+    ),
     Delete: (_, done) => (writes.push("delete"), done(refusal("DISK_FULL"))),
   };
   server.addService(v1.CacheService.service, handlers);
