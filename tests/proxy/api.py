@@ -2,7 +2,9 @@
 
 import http.client
 import http.server
+import json
 import re
+import signal
 import socket
 import threading
 import time
@@ -96,6 +98,19 @@ def until(holds):
     while not holds():
         assert time.monotonic() < deadline, "the state was not reached"
         time.sleep(0.05)
+
+
+def reload(node, **settings):
+    """Changes settings of the node's proxy. `None` removes one."""
+    path, new = (node.data_dir.with_suffix(suffix) for suffix in (".yaml", ".new"))
+    before = node.metric("config_reloads_total")
+    config = json.loads(path.read_text())
+    config["proxies"]["api"] |= settings
+    new.write_text(json.dumps(config))
+    new.replace(path)
+    node.process.send_signal(signal.SIGHUP)
+    until(lambda: node.metric("config_reloads_total") > before)
+    assert node.metric("config_reload_failed") == 0
 
 
 def stored(port, target, **headers):

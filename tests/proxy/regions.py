@@ -144,7 +144,7 @@ def cached(node, target, **headers):
 
 @contextmanager
 def two_regions(directory, *, voters=1, upstream=None, **config):
-    """Yields a `version: 2` cluster with the proxy `api`, and with default settings."""
+    """Yields a cluster with the proxy `api`, and with default settings."""
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
         endpoints = {region: stack.enter_context(closing(Api())) for region in (HOME, FAR)}
@@ -154,7 +154,6 @@ def two_regions(directory, *, voters=1, upstream=None, **config):
         peers = [f"127.0.0.1:{port}" for port in relay_ports]
         for index, place in enumerate([{"region": HOME}] * voters + [{"region": FAR, "role": "learner"}]):
             sections = {
-                "version": 2,
                 "node": place,
                 "cluster": {"expect": voters, "discover": peers[:voters], "shards": 1},
                 "advertise": {"peer": peers[index]},

@@ -66,7 +66,7 @@ def test_only_the_upstreams_key_shares_the_cache(start_aws, own_api):
     own_api.routes["/b/a"] = verifying((200, FRESH, b"object"))
     headers = signed(port, "GET", "/b/a", {"amz-sdk-invocation-id": "1", "x-amz-te": "append-md5"})
     assert stored(port, "/b/a", **headers)[::2] == (200, b"object")
-    assert call(port, "/b/a").body == b"object"
+    assert call(port, "/b/a", X_Amz_Te="append-md5").body == b"object"
     [fetch] = own_api.seen("/b/a")
     assert "amz-sdk-invocation-id" not in fetch.headers
     assert "x-amz-te" not in fetch.headers

@@ -10,11 +10,11 @@ from contextlib import closing
 
 import pytest
 import trustme
-from api import FRESH, SERVICE_KEY, Api, call, stored
+from api import FRESH, SERVICE_KEY, Api, call, reload, stored
 
 
 @pytest.mark.parametrize("header", ["Authorization", "Cookie", "X-Api-Key", "Private-Token", "X-Tenant"])
-def test_own_credential_passes_through(api, port, header):
+def test_own_credential_gets_its_own_response(api, port, header):
     path = f"/me/{header}"
     api.routes["/v1" + path] = lambda request: (200, FRESH, str(request.headers).encode())
     shared = stored(port, path).body
@@ -22,7 +22,7 @@ def test_own_credential_passes_through(api, port, header):
     for credential in ("first-secret", "second-secret"):
         sent = call(port, path, **{header: credential}).body.decode()
         assert credential in sent
-        assert SERVICE_KEY not in sent
+        assert (SERVICE_KEY in sent) == (header == "Cookie")
     assert call(port, path, Authorization=SERVICE_KEY).body == shared
     assert len(api.seen("/v1" + path)) == 3
 
@@ -33,7 +33,6 @@ def test_own_credential_passes_through(api, port, header):
         ("/private", 200, {"Cache-Control": "private, max-age=60"}),
         ("/cookie", 200, FRESH | {"Set-Cookie": "id=1"}),
         ("/nonce", 200, {"Cache-Control": "no-store"}),
-        ("/unknown", 299, {"Cache-Control": "max-age=60, must-understand"}),
         ("/anything", 200, FRESH | {"Vary": "*"}),
         ("/forced/private", 200, {"Cache-Control": "private"}),
         ("/failed", 422, {"Set-Cookie": "id=1"}),
@@ -50,13 +49,22 @@ def test_private_response_goes_to_one_caller(api, nodes, path, status, headers):
         assert [response.status for response in by_key] == [503] * 3
 
 
-def test_private_outage_page_is_neither_shared_nor_fetched_again(api, ports):
-    api.routes["/v1/busy"] = (503, {"Set-Cookie": "id=1", "Retry-After": "60"}, b"for one")
+def test_unknown_status_is_not_reused(api, ports):
+    headers = {"Cache-Control": "max-age=60, must-understand"}
+    api.routes["/v1/unknown"] = lambda it: time.sleep(0.3) or (299, headers, it.headers["X-Request-Id"].encode())
+    with ThreadPoolExecutor(6) as pool:
+        responses = pool.map(lambda number: call(ports[number % 3], "/unknown", X_Request_Id=str(number)), range(12))
+        assert [response[::2] for response in responses] == [(299, b"%d" % number) for number in range(12)]
+
+
+def test_private_outage_page_is_neither_shared_nor_fetched_again(start, own_api):
+    ports = [node.proxy_port for node in start({"url": own_api.url}, nodes=3, policy_defaults={"error_ttl": "1min"})]
+    own_api.routes["/busy"] = (503, {"Set-Cookie": "id=1", "Retry-After": "60"}, b"for one")
     assert call(ports[0], "/busy").body == b"for one"
     for port in ports:
         response = call(port, "/busy")
         assert (response.status, response.headers["Set-Cookie"]) == (503, None)
-    assert len(api.seen("/v1/busy")) == 1
+    assert len(own_api.seen("/busy")) == 1
 
 
 def test_named_parameter_passes_through(api, port):
@@ -79,6 +87,8 @@ def test_dropped_cookie_makes_a_response_shareable(start, own_api):
     own_api.routes["/a"] = (200, FRESH | {"Set-Cookie": "cdn=1"}, b"a")
     assert stored(node.proxy_port, "/a").headers["Set-Cookie"] is None
     assert call(node.proxy_port, "/a", "PUT").headers["Set-Cookie"] is None
+    assert call(node.proxy_port, "/a", Cookie="own").headers["Set-Cookie"] is None
+    reload(node, per_caller=False)
     assert call(node.proxy_port, "/a", Cookie="own").headers["Set-Cookie"] == "cdn=1"
 
 
@@ -126,7 +136,7 @@ def test_grants_apply_and_no_credential_is_kept(start, own_api, tmp_path):
 
 def test_tls_on_both_sides_keeps_the_client_certificate_for_shared_calls(start, stack, tmp_path):
     authority = trustme.CA()
-    leaf, files = authority.issue_cert("127.0.0.1"), {name: str(tmp_path / name) for name in ("ca", "cert", "key")}
+    leaf, files = (authority.issue_cert("127.0.0.1"), {name: str(tmp_path / name) for name in ("ca", "cert", "key")})
     for pem, path in zip(
         [authority.cert_pem, leaf.cert_chain_pems[0], leaf.private_key_pem], files.values(), strict=True
     ):
@@ -145,7 +155,7 @@ def test_tls_on_both_sides_keeps_the_client_certificate_for_shared_calls(start, 
             return connection.getresponse()
 
     assert get().headers["Location"] == f"https://127.0.0.1:{node.proxy_port}/b"
-    assert get(Cookie="own").status == 502
+    assert get(Authorization="Bearer own").status == 502
     with pytest.raises((http.client.HTTPException, ConnectionError)):
         call(node.proxy_port, "/a")
     assert len(api.requests) == 1

@@ -25,14 +25,13 @@ def bodies(node, target, count, **headers):
     return [int(call(node.proxy_port, target, **headers).body) for _ in range(count)]
 
 
-@pytest.mark.parametrize("version", [None, 2])
-def test_zero_asks_every_time_and_keeps_the_last_response_for_an_outage(start, own_api, version):
-    defaults = {"ttl": "1h", "negative_ttl": "1h", "stale_while_revalidate": "1h"}
-    nodes = start({"url": own_api.url}, version=version, nodes=3, proxy=ZERO, policy_defaults=defaults)
+@pytest.mark.parametrize("proxy", [ZERO, {}], ids=["explicit", "default"])
+def test_zero_asks_every_time_and_keeps_the_last_response_for_an_outage(start, own_api, proxy):
+    defaults = {"stale_while_revalidate": "1h"} | ({"ttl": "1h", "negative_ttl": "1h"} if proxy else {})
+    nodes = start({"url": own_api.url}, nodes=3, proxy=proxy, policy_defaults=defaults)
     own_api.routes = {
         "/plain": counting(),
         "/public": counting(headers={"Cache-Control": "public", "Age": "7"}),
-        # Beyond the `soft_timeout` of a file without a version.
         "/slow": counting(seconds=0.2),
         "/absent": counting(404),
         "/stated": counting(headers=FRESH),
@@ -50,13 +49,13 @@ def test_zero_asks_every_time_and_keeps_the_last_response_for_an_outage(start, o
 
 
 def test_zero_is_never_fresh_by_the_clock_of_a_follower(start, own_api):
-    follower, *_ = start({"url": own_api.url}, version=2, nodes=3, proxy=ZERO)
+    follower, *_ = start({"url": own_api.url}, nodes=3, proxy=ZERO)
     own_api.routes["/count"] = counting()
     assert bodies(follower, "/count", 300) == list(range(1, 301))
 
 
 def test_zero_rewrites_an_unchanged_response_only_now_and_then(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, proxy=ZERO, policy_defaults={"soft_timeout": "10s"})
+    [node] = start({"url": own_api.url}, proxy=ZERO, policy_defaults={"soft_timeout": "10s"})
     numbers = itertools.count()
     own_api.routes["/same"] = lambda _: (200, {"X-Request-Id": str(next(numbers))}, b"1")
     began = time.monotonic()
@@ -68,7 +67,7 @@ def test_zero_rewrites_an_unchanged_response_only_now_and_then(start, own_api):
 
 
 def test_zero_sees_two_changes_within_a_second(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, proxy=ZERO)
+    [node] = start({"url": own_api.url}, proxy=ZERO)
     now = "Mon, 04 Jan 2027 12:00:00 GMT"
     changing = counting(headers={"Date": now, "Last-Modified": now})
     own_api.routes["/file"] = lambda request: (304, {}, b"") if request.headers["If-Modified-Since"] else changing(None)
@@ -76,7 +75,7 @@ def test_zero_sees_two_changes_within_a_second(start, own_api):
 
 
 def test_zero_keeps_the_last_head_of_a_response_without_a_body(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, proxy=ZERO)
+    [node] = start({"url": own_api.url}, proxy=ZERO)
     for offset in "123":
         own_api.routes["/upload"] = (200, {"Upload-Offset": offset}, b"")
         assert call(node.proxy_port, "/upload", "HEAD").headers["Upload-Offset"] == offset
@@ -85,7 +84,7 @@ def test_zero_keeps_the_last_head_of_a_response_without_a_body(start, own_api):
 
 
 def test_disabled_user_is_refused_at_once(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, proxy=ZERO)
+    [node] = start({"url": own_api.url}, proxy=ZERO)
     for status in (200, 403, 200, 401):
         own_api.routes["/me"] = (status, {}, b"{}")
         assert call(node.proxy_port, "/me", Authorization="Token ada").status == status
@@ -99,14 +98,22 @@ def test_lifetime_has_no_stale_window_unless_the_policy_sets_one(start, own_api)
     ]
     defaults = {"refresh": "never", "soft_timeout": "10s"}
     proxy = {"default_ttl": "3s"}
-    [node] = start({"url": own_api.url}, version=2, proxy=proxy, policies=policies, policy_defaults=defaults)
+    [node] = start({"url": own_api.url}, proxy=proxy, policies=policies, policy_defaults=defaults)
     own_api.routes = {"/short": counting(), "/absent": counting(404), "/long": counting(), "/lenient": counting()}
     assert [bodies(node, target, 2) for target in own_api.routes] == [[1, 1]] * 4
     time.sleep(3.2)
     assert [bodies(node, target, 1) for target in own_api.routes] == [[2], [2], [1], [1]]
 
 
-def test_check_config_notes_an_assumed_lifetime(tmp_path):
+def test_lifetime_in_policy_defaults_counts(start, own_api):
+    [node] = start({"url": own_api.url}, policy_defaults={"ttl": "2s", "refresh": "never"})
+    own_api.routes["/a"] = counting()
+    assert bodies(node, "/a", 2) == [1, 1]
+    time.sleep(2.2)
+    assert bodies(node, "/a", 1) == [2]
+
+
+def test_check_config_checks_the_lifetime(tmp_path):
     def check(*settings, policies=()):
         proxies = {
             f"api{number}": {"listen": f"127.0.0.1:{8080 + number}", "upstream": "api"} | own
@@ -114,19 +121,14 @@ def test_check_config_notes_an_assumed_lifetime(tmp_path):
         }
         upstreams = {"api": {"http": {"url": "http://127.0.0.1:8000"}}}
         path = tmp_path / "holdfastd.yaml"
-        path.write_text(json.dumps({"version": 2, "upstreams": upstreams, "proxies": proxies, "policies": policies}))
+        path.write_text(json.dumps({"upstreams": upstreams, "proxies": proxies, "policies": policies}))
         checked = subprocess.run([under_test(), "check-config", path], capture_output=True, text=True, check=False)
         return checked.returncode == 0, checked.stderr
 
-    assert check(ZERO) == (True, "")
-    is_valid, notes = check(ZERO, {})
-    assert is_valid
-    assert "`api1` has no `default_ttl`" in notes and "`api0`" not in notes
-    assert "reused for 1m, and then served stale for 10m more" in notes
-    assert "reused for 5s," in check({}, policies=[{"match": "api0/*", "ttl": "5s"}])[1]
+    assert check(ZERO, {}) == (True, "")
     is_valid, error = check({"default_ttl": "-1s"})
     assert not is_valid and "default_ttl" in error
-    is_valid, error = check(ZERO, {}, policies=[{"match": "*", "upstream": "api"}])
+    is_valid, error = check({"default_ttl": "5s"}, {}, policies=[{"match": "*", "upstream": "api"}])
     assert not is_valid and "differ in `default_ttl`" in error
 
 
@@ -137,7 +139,7 @@ def test_endpoints_that_rarely_change_are_listed_until_they_have_a_lifetime(star
         for name, read in grants.items()
     }
     policies = [{"match": "api/redacted", "redact_keys": True}]
-    settings = {"version": 2, "nodes": 3, "shards": 2, "auth": {"clients": clients}, "policies": policies}
+    settings = {"nodes": 3, "shards": 2, "auth": {"clients": clients}, "policies": policies}
     nodes = start({"url": own_api.url}, proxy=ZERO, **settings)
     own_api.routes = dict.fromkeys(("/countries", "/users/1", "/users/2", "/redacted"), (200, {}, b"{}"))
     own_api.routes |= {"/clock": counting(), "/stated": (200, {"Cache-Control": "no-cache"}, b"{}")}

@@ -1,4 +1,4 @@
-"""Under version 2, a proxy without settings gives right answers, and keeps them for an outage."""
+"""A proxy without settings gives right answers, and keeps them for an outage."""
 
 import time
 import uuid
@@ -23,7 +23,7 @@ def nodes(start_for_module):
         {"match": "api/aging/windowed", "eager_refresh_threshold": 0, "stale_while_revalidate": "1h"},
         {"match": "api/aging/*", "eager_refresh_threshold": 0},
     ]
-    return start_for_module({}, proxy=proxy, policies=policies, version=2, nodes=3, shards=2)
+    return start_for_module({}, proxy=proxy, policies=policies, nodes=3, shards=2)
 
 
 def echo(*names, headers=FRESH):
@@ -109,10 +109,9 @@ def test_raw_characters_in_a_query_reach_the_origin(api, port):
     assert call(port, "/people?<", "PUT", b"\r\n\r\nGET /?<").body == b"/people?%3C\r\n\r\nGET /?<"
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_upstreams_credential_replaces_any_callers(start, own_api, version):
+def test_upstreams_credential_replaces_any_callers(start, own_api):
     http = {"url": own_api.url, "headers": {"authorization": SERVICE_KEY}}
-    [node] = start(http, proxy={"replace_credentials": True}, version=version)
+    [node] = start(http, proxy={"replace_credentials": True})
     own_api.routes["/catalog"] = echo("Authorization", "X-Api-Key", "Cookie", "X-Page-Token")
 
     def read(send, **more):

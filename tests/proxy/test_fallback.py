@@ -112,7 +112,7 @@ def test_copies_keep_their_variants_apart(api, nodes, port):
 
 
 @pytest.mark.parametrize("path", ["/denied", "/slow-copy?denied"])
-@pytest.mark.parametrize(("status", "later"), [(403, 200), (451, 503)])
+@pytest.mark.parametrize(("status", "later"), [(401, 200), (403, 503), (451, 503)])
 def test_copy_does_not_hide_a_denial(api, nodes, port, path, status, later):
     route, target = (path.partition("?")[0], f"{path}{'&' if '?' in path else '?'}{status}")
     api.routes[route] = (200, {"Cache-Control": "no-store"}, b"good")

@@ -63,7 +63,6 @@ def test_pages_cannot_use_the_upstreams_credential(api, port):
         ({"vary_headers": ["Authorization"]}, {}, {}, "must not be stored"),
         ({"vary_headers": ["x-tenant-*"]}, {}, {}, "list each header by its name"),
         ({"vary_headers": ["x-forwarded-user"]}, {}, {}, "no fetch sends"),
-        ({}, {}, {"version": 3}, "reads versions 1 and 2"),
         ({"ignore_headers": ["X-Api-Key"]}, {}, {}, "`replace_credentials: true`"),
         ({"fallback": "yes"}, {}, {}, "expected `none` or `public` or `all`"),
         ({"graphql": ["graphql"]}, {}, {}, "is not a path"),
@@ -96,11 +95,10 @@ def test_bad_configuration_is_explained(tmp_path, proxy, http, more, message):
         ("drop_headers", "x-amz-*", "list each header"),
     ],
 )
-def test_item_that_matches_nothing_is_refused_or_warned_of(tmp_path, key, text, advice):
-    for version in (1, 2):
-        result = check_config(tmp_path, {key: [text]}, {"url": "http://127.0.0.1/v1"}, {"version": version})
-        assert advice in result.stderr
-        assert (result.returncode == 0) == (version == 1)
+def test_item_that_matches_nothing_is_refused(tmp_path, key, text, advice):
+    result = check_config(tmp_path, {key: [text]}, {"url": "http://127.0.0.1/v1"}, {})
+    assert advice in result.stderr
+    assert result.returncode != 0
 
 
 def test_wrong_address_causes_one_error(tmp_path):

@@ -3,14 +3,12 @@
 import base64
 import hashlib
 import http.client
-import json
-import signal
 import threading
 import time
 from contextlib import closing
 
 import pytest
-from api import FRESH, call, stored, until
+from api import FRESH, call, reload, stored, until
 
 
 def test_reads_pass_through_without_a_quorum(start, own_api):
@@ -30,7 +28,7 @@ def test_reads_pass_through_without_a_quorum(start, own_api):
         own_api.routes[path] = (200, headers, b"new")
         assert call(alone.proxy_port, path).body == b"new", path
     own_api.close()
-    assert [call(alone.proxy_port, path).body for path in kinds] == [b"old", b"old"]
+    assert [call(alone.proxy_port, path).body for path in kinds] == [b"new", b"new"]
     assert call(alone.proxy_port, "/unread").status == 502
 
 
@@ -74,16 +72,11 @@ def test_idle_streams_hold_no_buffers(start, own_api, stack):
 
 def test_newly_listed_credential_is_forgotten(start, own_api):
     [node] = start({"url": own_api.url})
-    own_api.routes["/me"] = lambda request: (200, FRESH, f"data of {request.headers['X-Session']}".encode())
+    own_api.routes["/me"] = lambda request: (200, FRESH, f"data of {request.headers['X-Member']}".encode())
     for target in ("/me", "/me?unread", "/me?session=first"):
-        stored(node.proxy_port, target, **({} if "=" in target else {"X_Session": "first"}))
+        stored(node.proxy_port, target, **({} if "=" in target else {"X_Member": "first"}))
     stored(node.proxy_port, "/me?kept")
-    path = node.data_dir.with_suffix(".yaml")
-    config = json.loads(path.read_text())
-    config["proxies"]["api"] |= {"credential_headers": ["x-session"], "credential_parameters": ["session"]}
-    path.write_text(json.dumps(config))
-    node.process.send_signal(signal.SIGHUP)
-    until(lambda: "bypass" in call(node.proxy_port, "/other", X_Session="second").headers["Cache-Status"])
+    reload(node, credential_headers=["x-member"], credential_parameters=["session"])
     assert call(node.proxy_port, "/me").body == b"data of None"
 
     def keys():

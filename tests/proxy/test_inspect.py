@@ -18,7 +18,7 @@ def nodes(start_for_module):
         name: {"token_sha256": [hashlib.sha256(name.encode()).hexdigest()], "read": read}
         for name, read in grants.items()
     }
-    settings = {"version": 2, "auth": {"clients": clients}, "logging": {"requests": "on"}}
+    settings = {"auth": {"clients": clients}, "logging": {"requests": "on"}}
     return start_for_module({}, proxy={"post_reads": ["/inspected/*"]}, nodes=3, shards=2, **settings)
 
 

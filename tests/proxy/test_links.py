@@ -8,9 +8,8 @@ from api import FRESH, call, stored, until
 from test_protection import causes, follow_advice, holdfast
 
 
-@pytest.mark.parametrize("version", [None, 2])
-def test_paging_headers_lead_to_the_proxy_under_version_2(start, own_api, version):
-    follower, *_ = start({"url": f"{own_api.url}/v1?key=secret"}, version=version, nodes=3, proxy={"bypass": ["/live"]})
+def test_paging_headers_lead_to_the_proxy(start, own_api):
+    follower, *_ = start({"url": f"{own_api.url}/v1?key=secret"}, nodes=3, proxy={"bypass": ["/live"]})
     proxy = f"http://127.0.0.1:{follower.proxy_port}"
     rewritten = {
         "Next-Page": (f"{own_api.url}/v1/items?page=2&key=secret", f"{proxy}/items?page=2"),
@@ -27,7 +26,7 @@ def test_paging_headers_lead_to_the_proxy_under_version_2(start, own_api, versio
         "X-Issuer": f"{own_api.url}/v1/",
     }
     sent = kept | {name: old for name, (old, _) in rewritten.items()}
-    expected = sent | {name: new for name, (_, new) in rewritten.items() if version}
+    expected = sent | {name: new for name, (_, new) in rewritten.items()}
     own_api.routes["/v1/items"] = own_api.routes["/v1/live"] = (200, FRESH | sent, b"[]")
     miss = stored(follower.proxy_port, "/items")
     for response in (miss, call(follower.proxy_port, "/items"), call(follower.proxy_port, "/live")):
@@ -48,7 +47,7 @@ def test_links_in_a_body_are_reported_with_a_remedy_that_works(start, own_api, h
         return 200, headers, encode(f"http://{request.headers['Host']}/items?page=2")
 
     own_api.routes["/items"] = page
-    node, *_ = start({"url": own_api.url}, version=2, proxy={"default_ttl": "0s"})
+    node, *_ = start({"url": own_api.url}, proxy={"default_ttl": "0s"})
     host = f"127.0.0.1:{node.proxy_port}"
 
     def is_reported():
@@ -65,7 +64,7 @@ def test_links_in_a_body_are_reported_with_a_remedy_that_works(start, own_api, h
 
 @pytest.mark.parametrize(("base", "http"), [("/v1", {}), ("", {"headers": {"host": "proxy.test"}})])
 def test_keeping_the_name_is_advised_where_the_host_cannot_help(start, own_api, base, http):
-    [node] = start({"url": own_api.url + base} | http, version=2)
+    [node] = start({"url": own_api.url + base} | http)
     link = json.dumps(f"{own_api.url}{base}/a").encode()
     own_api.routes = {
         f"{base}/named": (200, FRESH, link),
@@ -84,7 +83,7 @@ def test_keeping_the_name_is_advised_where_the_host_cannot_help(start, own_api, 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 def test_request_that_returns_to_its_proxy_is_refused(start, own_api, method):
-    follower, other, leader = start({"url": own_api.url}, version=2, nodes=3)
+    follower, other, leader = start({"url": own_api.url}, nodes=3)
 
     def balance(request):
         """Stands for a load balancer under the origin's name."""

@@ -23,7 +23,7 @@ MIB = 1 << 20
 
 @pytest.fixture(scope="module")
 def nodes(start_for_module):
-    return start_for_module({}, version=2, nodes=3, proxy={"fallback": "all"}, **DEFAULTS)
+    return start_for_module({}, nodes=3, proxy={"fallback": "all"}, **DEFAULTS)
 
 
 def after(seconds, response):
@@ -92,7 +92,7 @@ def test_slow_poll_loses_no_message(api, port, control):
 
 
 def test_stream_arrives_at_once_and_survives_a_leader_transfer(start, own_api, stack):
-    follower, successor, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    follower, successor, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     moved = threading.Event()
     stack.callback(moved.set)
 
@@ -114,7 +114,7 @@ def test_stream_arrives_at_once_and_survives_a_leader_transfer(start, own_api, s
 
 
 def test_leader_finishes_a_followers_call_before_it_stops(start, own_api):
-    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
 
     def respond_once_deposed(_):
         leader.process.terminate()
@@ -138,7 +138,7 @@ def test_leader_finishes_a_followers_call_before_it_stops(start, own_api):
     ],
 )
 def test_body_outlives_its_leader_unless_it_has_changed(start, own_api, hang, stack, signal, headers, second, rest):
-    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     stack.callback(leader.process.kill)
     second_headers, second_start = second
     responses = [
@@ -160,7 +160,7 @@ def test_body_outlives_its_leader_unless_it_has_changed(start, own_api, hang, st
 
 @pytest.mark.parametrize("culprit", ["origin", "leader"])
 def test_cut_body_is_not_requested_again(start, own_api, stack, culprit):
-    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     received = threading.Event()
     stack.callback(received.set)
 
@@ -184,7 +184,7 @@ def test_cut_body_is_not_requested_again(start, own_api, stack, culprit):
 
 @pytest.mark.parametrize("size", [100, MIB])
 def test_follower_gets_a_response_that_is_deleted_before_it_can_read_it(start, own_api, stack, size):
-    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     pool = stack.enter_context(ThreadPoolExecutor(1))
     stack.callback(follower.process.send_signal, SIGCONT)
     own_api.routes["/gone"] = lambda _: follower.freeze() or (200, FRESH, b"x" * size)
@@ -198,7 +198,7 @@ def test_follower_gets_a_response_that_is_deleted_before_it_can_read_it(start, o
 
 
 def test_origin_that_is_down_gets_no_retries_beside_its_callers(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, policies=[{"match": "api/*", "refresh": "on_access"}], **DEFAULTS)
+    [node] = start({"url": own_api.url}, policies=[{"match": "api/*", "refresh": "on_access"}], **DEFAULTS)
     port, paths = node.proxy_port, [f"/items/{number}" for number in range(5)]
     own_api.routes |= dict.fromkeys(paths, (200, {"Cache-Control": "max-age=2"}, b"old"))
     for path in paths:
@@ -219,7 +219,7 @@ def test_origin_that_is_down_gets_no_retries_beside_its_callers(start, own_api):
 
 
 def test_large_unshareable_body_is_not_requested_again(start, own_api, stack):
-    follower, _, leader = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     responses = [(200, {"Cache-Control": "no-store", "Content-Length": 1024 * MIB}, b"first\n"), DOWN]
     own_api.routes["/export"] = lambda _: responses.pop(0)
     response = open_response(stack, follower.proxy_port, "/export")
@@ -232,7 +232,7 @@ def test_large_unshareable_body_is_not_requested_again(start, own_api, stack):
 def test_range_of_a_small_slow_body_takes_one_call(start, stack):
     listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     listener.settimeout(30)
-    [node] = start({"url": f"http://127.0.0.1:{listener.getsockname()[1]}"}, version=2, **DEFAULTS)
+    [node] = start({"url": f"http://127.0.0.1:{listener.getsockname()[1]}"}, **DEFAULTS)
     pool = stack.enter_context(ThreadPoolExecutor(1))
     response = pool.submit(call, node.proxy_port, "/slow", Range="bytes=4-5")
     with listener.accept()[0] as connection:
@@ -253,7 +253,7 @@ def test_caller_that_stops_reading_delays_no_other(api, ports, stack):
 
 
 def test_download_and_upload_through_a_follower_take_little_memory(start, own_api, stack):
-    nodes = start({"url": own_api.url}, version=2, nodes=3, **DEFAULTS)
+    nodes = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     port, part, count = nodes[0].proxy_port, bytes(MIB), 200
     own_api.routes["/blob"] = lambda sent: (
         (200, FRESH, itertools.repeat(part, count)) if sent.method == "GET" else (201, {}, b"%d" % len(sent.body))
@@ -271,7 +271,7 @@ def test_download_and_upload_through_a_follower_take_little_memory(start, own_ap
 
 def test_timeouts_are_settings(start, own_api, hang, stack):
     limits = {"response_timeout": "1s", "idle_timeout": "1s"}
-    [node] = start({"url": own_api.url}, version=2, proxy=limits, **DEFAULTS)
+    [node] = start({"url": own_api.url}, proxy=limits, **DEFAULTS)
     own_api.routes["/silent"] = hang
     assert [call(node.proxy_port, "/silent", method).status for method in ("GET", "PUT")] == [504, 504]
 
@@ -336,7 +336,7 @@ def test_head_does_not_return_to_an_older_response_to_get(api, port):
 
 
 def test_pause_does_not_extend_a_stale_window(start, own_api, stack):
-    [node] = start({"url": own_api.url}, version=2)
+    [node] = start({"url": own_api.url})
     pool = stack.enter_context(ThreadPoolExecutor(1))
     brief = {"Cache-Control": "max-age=1, stale-while-revalidate=2"}
     own_api.routes["/rate"] = after(0.5, (200, brief, b"old"))
@@ -351,7 +351,7 @@ def test_pause_does_not_extend_a_stale_window(start, own_api, stack):
 
 
 def test_ranges_and_validators_of_an_unstorable_response_pass(start, own_api):
-    [node] = start({"url": own_api.url}, version=2)
+    [node] = start({"url": own_api.url})
     private = {"Cache-Control": "private", "ETag": '"1"'}
 
     def respond(sent):
@@ -398,7 +398,7 @@ def test_read_after_a_write_does_not_wait_for_an_earlier_call(api, port, stack):
 
 @pytest.mark.parametrize("earlier", [(200, FRESH, b"earlier"), (404, {}, b"gone")], ids=["stored", "withdrawn"])
 def test_later_of_two_calls_that_a_write_overtakes_is_kept_as_stale(start, own_api, stack, earlier):
-    [node] = start({"url": own_api.url}, version=2)
+    [node] = start({"url": own_api.url})
     port = node.proxy_port
     own_api.routes["/stock"] = (200, {"Cache-Control": "no-cache"}, b"first")
     assert stored(port, "/stock").body == b"first"
@@ -424,7 +424,7 @@ def test_later_of_two_calls_that_a_write_overtakes_is_kept_as_stale(start, own_a
 
 
 def test_commit_of_an_earlier_call_keeps_no_reader_from_a_later_one(start, own_api, stack):
-    [node] = start({"url": own_api.url}, version=2)
+    [node] = start({"url": own_api.url})
     port = node.proxy_port
     own_api.routes["/stock"] = (200, FRESH, b"first")
     stored(port, "/stock")
@@ -465,14 +465,14 @@ def test_readers_of_a_no_cache_response_make_few_calls(api, ports):
 def test_hung_endpoint_gets_only_its_share_of_the_timeout(start, own_api, stack):
     hung = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", own_api.url]
-    [node] = start({"endpoints": [{"url": url} for url in urls]}, version=2, **DEFAULTS)
+    [node] = start({"endpoints": [{"url": url} for url in urls]}, **DEFAULTS)
     own_api.routes["/a"] = (200, FRESH, b"second")
     # The client gives up before `response_timeout`.
     assert call(node.proxy_port, "/a").body == b"second"
 
 
 def test_endpoint_that_stalls_after_its_head_is_replaced(start, api, own_api):
-    [node] = start({"endpoints": [{"url": api.url}, {"url": own_api.url}]}, version=2, **DEFAULTS)
+    [node] = start({"endpoints": [{"url": api.url}, {"url": own_api.url}]}, **DEFAULTS)
     api.routes["/stalled"] = (200, FRESH | {"Content-Length": 6}, b"fi")
     own_api.routes["/stalled"] = (200, FRESH, b"second")
     assert call(node.proxy_port, "/stalled").body == b"second"
@@ -480,7 +480,7 @@ def test_endpoint_that_stalls_after_its_head_is_replaced(start, api, own_api):
 
 def test_known_long_poll_is_sent_to_one_endpoint(start, own_api):
     urls = [f"{own_api.url}/one", f"{own_api.url}/two"]
-    [node] = start({"endpoints": [{"url": url} for url in urls]}, version=2, **DEFAULTS)
+    [node] = start({"endpoints": [{"url": url} for url in urls]}, **DEFAULTS)
     own_api.routes["/one/poll"] = own_api.routes["/two/poll"] = after(SLOW, (200, {}, b"message"))
     assert call(node.proxy_port, "/poll?since=1").body == b"message"
     own_api.requests.clear()
@@ -500,14 +500,14 @@ def test_long_polls_do_not_wait_for_each_other(api, ports):
 
 
 def test_wait_for_a_private_response_does_not_use_up_a_configured_timeout(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, policy_defaults={"hard_timeout": "3s"})
+    [node] = start({"url": own_api.url}, policy_defaults={"hard_timeout": "3s"})
     own_api.routes["/me"] = after(2, (200, {"Cache-Control": "private"}, b"own"))
     with ThreadPoolExecutor(3) as pool:
         assert set(pool.map(lambda _: call(node.proxy_port, "/me").status, range(3))) == {200}
 
 
 def test_range_is_sent_if_the_whole_outlasts_a_configured_timeout(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, policy_defaults={"hard_timeout": "1s"})
+    [node] = start({"url": own_api.url}, policy_defaults={"hard_timeout": "1s"})
     own_api.routes["/video"] = lambda sent: (
         (206, FRESH | {"Content-Range": "bytes 0-1/6"}, b"ab")
         if sent.headers["Range"]
@@ -517,7 +517,7 @@ def test_range_is_sent_if_the_whole_outlasts_a_configured_timeout(start, own_api
 
 
 def test_client_with_validators_gets_a_response_stored_once_it_is_public(start, own_api):
-    [node] = start({"url": own_api.url}, version=2)
+    [node] = start({"url": own_api.url})
     headers = {"Cache-Control": "private", "ETag": '"1"'}
     own_api.routes["/a"] = lambda sent: (304, headers, b"") if sent.headers["If-None-Match"] else (200, headers, b"a")
     for control in ("private", "max-age=600"):

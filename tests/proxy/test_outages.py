@@ -37,7 +37,10 @@ def test_failure_keeps_the_last_good_response(api, port, name, failure):
     api.routes[f"/v1/{name}"] = (200, FRESH, b"good")
     stored(port, f"/{name}")
     api.routes[f"/v1/{name}"] = failure
-    assert call(port, f"/{name}", Cache_Control="no-cache")[::2] == failure[::2]
+    expected = failure[::2] if name in ("rejected", "redirected") else (200, b"good")
+    for control in ("no-cache", "max-age=0"):
+        assert call(port, f"/{name}", Cache_Control=control)[::2] == expected
+    api.routes[f"/v1/{name}"] = (503, {}, b"down")
     assert call(port, f"/{name}", Cache_Control="max-age=0").body == b"good"
     assert call(port, f"/{name}").body == b"good"
 
@@ -52,11 +55,12 @@ def test_policy_keeps_every_variant_against_no_cache(api, port):
 
 
 @pytest.mark.parametrize("directive", ["must-revalidate", "proxy-revalidate", "no-cache", "s-maxage=1"])
-def test_origin_can_forbid_stale_responses(api, port, directive):
-    api.routes[f"/v1/strict/{directive}"] = (200, {"Cache-Control": f"max-age=1, {directive}"}, b"good")
-    assert call(port, f"/strict/{directive}").body == b"good"
-    api.routes[f"/v1/strict/{directive}"] = None
-    until(lambda: call(port, f"/strict/{directive}").status == 502)
+def test_origin_can_forbid_stale_responses_without_a_fallback(start, own_api, directive):
+    [node] = start({"url": own_api.url}, proxy={"fallback": "none"})
+    own_api.routes["/strict"] = (200, {"Cache-Control": f"max-age=1, {directive}"}, b"good")
+    assert call(node.proxy_port, "/strict").body == b"good"
+    own_api.routes["/strict"] = None
+    until(lambda: call(node.proxy_port, "/strict").status == 502)
 
 
 def test_deleted_resource_is_not_served_stale(api, port):
@@ -133,7 +137,7 @@ def test_rate_limit_covers_requests_that_pass_through(start, own_api):
 
 
 def test_only_the_upstreams_retry_after_holds_all_callers(start, own_api):
-    [node] = start({"url": own_api.url})
+    [node] = start({"url": own_api.url}, upstream={"retry_after": "upstream"})
     own_api.routes["/a"] = (429, {"Retry-After": "600"}, b"slow down")
     assert call(node.proxy_port, "/a", Authorization="Bearer own").body == b"slow down"
     assert call(node.proxy_port, "/a").body == b"slow down"

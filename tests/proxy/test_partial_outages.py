@@ -21,7 +21,7 @@ def nodes(start_for_module):
     proxy = {"fallback": "all", "vary_headers": [], "graphql": ["/graphql/*"]}
     # The interval lets a brief response expire, so that a caller's request causes the fetch.
     policy = {"stale_while_revalidate": "0s", "min_refresh_interval": "1s"}
-    return start_for_module({}, proxy=proxy, policy_defaults=policy, version=2, nodes=3)
+    return start_for_module({}, proxy=proxy, policy_defaults=policy, nodes=3)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_explicit_timeout_holds(start, own_api, hang):
 def test_only_the_first_readers_wait_for_a_hanging_origin(start, own_api, hang, control):
     timeouts = {"hard_timeout": "3s", "stale_while_revalidate": "0s", "refresh": "never"}
     settings = {"proxy": {"fallback": "all"}, "upstream": {"fetch_timeout": NEVER}, "policy_defaults": timeouts}
-    nodes = start({"url": own_api.url}, version=2, nodes=3, **settings)
+    nodes = start({"url": own_api.url}, nodes=3, **settings)
     port, targets = nodes[0].proxy_port, [f"/issues?page={page}" for page in range(10)]
     own_api.routes["/issues"] = lambda request: (200, {"Cache-Control": control}, request.target.encode())
     for target in targets:
@@ -112,7 +112,7 @@ def test_only_the_first_readers_wait_for_a_hanging_origin(start, own_api, hang, 
 
 def test_id_that_works_is_fetched_after_others_have_hung(start, own_api, hang):
     policy = {"hard_timeout": "2s", "stale_while_revalidate": "0s", "refresh": "never"}
-    [node] = start({"url": own_api.url}, version=2, upstream={"fetch_timeout": NEVER}, policy_defaults=policy)
+    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": NEVER}, policy_defaults=policy)
     *broken, working = [f"/users/{number}" for number in range(4)]
     for path in broken:
         own_api.routes[path] = (200, BRIEF, b"old")
@@ -127,7 +127,7 @@ def test_id_that_works_is_fetched_after_others_have_hung(start, own_api, hang):
     assert call(node.proxy_port, working).body == b"new"
 
 
-@pytest.mark.parametrize("status", [302, 400, 403, 409])
+@pytest.mark.parametrize("status", [302, 400, 401, 409])
 def test_working_origins_answer_is_relayed_and_the_response_stays(api, ports, status):
     path = f"/changed/{status}"
     api.routes[path] = (200, BRIEF, b"good")

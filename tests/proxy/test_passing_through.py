@@ -48,13 +48,15 @@ def test_leader_relays_a_rejection_that_it_has_not_committed(start, own_api, los
 def test_response_that_an_uncommitted_write_made_stale_serves_an_outage(start, own_api, lose_quorum):
     *followers, leader = start({"url": own_api.url}, proxy={"fallback": "all"}, nodes=3)
     own_api.routes["/list"] = (200, FRESH, b"old")
-    stored(leader.proxy_port, "/list?page=1")
+    for page in (1, 2):
+        stored(leader.proxy_port, f"/list?page={page}")
     lose_quorum(followers)
     own_api.routes["/list"] = (200, FRESH, b"new")
     assert call(leader.proxy_port, "/list", "POST", b"").status == 200
     assert call(leader.proxy_port, "/list?page=1").body == b"new"
     own_api.routes["/list"] = DOWN
-    response = call(leader.proxy_port, "/list?page=1")
+    assert call(leader.proxy_port, "/list?page=1").body == b"new"
+    response = call(leader.proxy_port, "/list?page=2")
     assert response.body == b"old"
     assert "STALE_ON_ERROR" in response.headers["Cache-Status"]
 
@@ -110,7 +112,7 @@ def test_response_that_follows_a_hang_is_stored(start, own_api):
 
 def test_dropped_request_of_one_tenant_fails_no_other(start, own_api):
     settings = {"proxy": {"vary_headers": []}, "policy_defaults": {"error_ttl": "1m"}}
-    follower, *_ = start({"url": own_api.url}, version=2, nodes=3, **settings)
+    follower, *_ = start({"url": own_api.url}, nodes=3, **settings)
     own_api.routes["/a"] = lambda request: (200, {}, b"good") if request.headers["X-Shop"] == "b" else None
     assert call(follower.proxy_port, "/a", X_Shop="a").status == 502
     calls = len(own_api.requests)
@@ -133,7 +135,7 @@ def test_writer_waits_for_a_slow_origin_without_a_quorum(start, own_api, lose_qu
 @pytest.mark.parametrize("headers", [FRESH, NO_STORE], ids=["response", "copy"])
 def test_time_in_the_fetch_queue_is_no_outage(start, own_api, stack, headers):
     settings = {"proxy": {"fallback": "all"}, "policy_defaults": {"hard_timeout": None}}
-    [node] = start({"url": own_api.url}, version=2, upstream={"fetch_timeout": None}, **settings)
+    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": None}, **settings)
     own_api.routes["/list"] = (200, headers, b"old")
     call(node.proxy_port, "/list?page=1")
     own_api.routes["/list"] = lambda request: time.sleep(2.5 * (request.method == "GET")) or (200, headers, b"new")
@@ -144,7 +146,7 @@ def test_time_in_the_fetch_queue_is_no_outage(start, own_api, stack, headers):
 
 def test_old_failure_does_not_excuse_a_queued_refresh(start, own_api, stack):
     policy = {"hard_timeout": None, "refresh": "never", "stale_while_revalidate": "0s"}
-    [node] = start({"url": own_api.url}, version=2, upstream={"fetch_timeout": None}, policy_defaults=policy)
+    [node] = start({"url": own_api.url}, upstream={"fetch_timeout": None}, policy_defaults=policy)
     own_api.routes["/a"] = (200, {"Cache-Control": "max-age=1"}, b"old")
     stored(node.proxy_port, "/a")
     own_api.routes["/a"] = DOWN
@@ -170,7 +172,7 @@ def test_variant_that_joins_the_first_fetch_gets_a_copy(start, own_api, stack):
     assert [read(shop) for shop in "ab"] == [b"a", b"b"]
 
 
-def test_no_fetch_follows_a_pass_under_a_limit_of_version_1(start, own_api, stack):
+def test_no_fetch_follows_a_pass_under_a_limit(start, own_api, stack):
     [node] = start({"url": own_api.url}, proxy={"fallback": "all"}, upstream={"max_concurrent": 8})
     headers = NO_STORE | {"Vary": "X-Shop"}
     own_api.routes["/a"] = lambda request: time.sleep(0.5) or (200, headers, request.headers["X-Shop"].encode())

@@ -19,7 +19,7 @@ NUMBERS = itertools.count()
 
 @pytest.fixture(scope="module")
 def nodes(start_for_module):
-    return start_for_module({}, nodes=3, version=2, proxy={"per_caller": True})
+    return start_for_module({}, nodes=3, proxy={"per_caller": True})
 
 
 @pytest.fixture(params=["follower", "leader"])
@@ -76,7 +76,7 @@ def test_other_nodes_reuse_a_pending_fill(api, nodes, roles):
 
 def test_leader_reuses_a_response_that_was_expected_to_be_private(start, api):
     # The follower's caller waits this long for the commit.
-    follower, _, leader = start({"url": api.url}, nodes=3, version=2, policy_defaults={"soft_timeout": "5s"})
+    follower, _, leader = start({"url": api.url}, nodes=3, policy_defaults={"soft_timeout": "5s"})
     for _ in range(ROUNDS):
         path = new_path(api, (200, {"Cache-Control": "private"}, b"private"))
         assert call(follower.proxy_port, path).body == b"private"
@@ -86,7 +86,7 @@ def test_leader_reuses_a_response_that_was_expected_to_be_private(start, api):
 
 
 def test_reported_reads_do_not_refresh_pending_fills(start, own_api):
-    follower, _, leader = start({"url": own_api.url}, nodes=3, version=2)
+    follower, _, leader = start({"url": own_api.url}, nodes=3)
     paths = [f"/reported/{number}" for number in range(60)]
     for path in paths:
         own_api.routes[path] = (200, {"Cache-Control": "max-age=1"}, b"first")
@@ -238,7 +238,7 @@ def test_leader_transfer_loses_no_fill(api, nodes):
 
 
 def test_graceful_shutdown_loses_no_fill(start, own_api):
-    *survivors, leader = start({"url": own_api.url}, nodes=3, version=2)
+    *survivors, leader = start({"url": own_api.url}, nodes=3)
     paths = burst(own_api, leader, 5)
     leader.process.terminate()
     assert leader.process.wait(60) == 0
@@ -247,7 +247,7 @@ def test_graceful_shutdown_loses_no_fill(start, own_api):
 
 
 def test_served_responses_outlive_a_killed_leader(start, own_api):
-    third, follower, leader = start({"url": own_api.url}, nodes=3, version=2)
+    third, follower, leader = start({"url": own_api.url}, nodes=3)
     # Nothing but time commits these.
     revision = third.metric("applied_revision")
     paths = burst(own_api, leader, 5)

@@ -94,7 +94,7 @@ def test_write_removes_the_url_for_all_callers(api, ports):
 
 
 def test_post_reads_are_cached_by_caller_and_body(api, ports):
-    api.routes["/search"] = echo({})
+    api.routes["/search"] = echo({"Cache-Control": "max-age=600"})
     for port in ports:
         for caller, body in [(ADA, b"a"), (ADA, b"b"), (BOB, b"a")]:
             expected = f"{caller['Authorization']} /search".encode() + body

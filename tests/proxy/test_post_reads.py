@@ -13,7 +13,9 @@ READS = {"graphql": ["/graphql/*"], "post_reads": ["/search/*"]}
 
 @pytest.fixture(scope="module")
 def nodes(start_for_module):
-    return start_for_module({}, proxy=READS, nodes=3, shards=2)
+    return start_for_module(
+        {}, proxy=READS, policies=[{"match": "api/search/a", "refresh": "on_access"}], nodes=3, shards=2
+    )
 
 
 def graphql(port, path, document, **headers):

@@ -48,7 +48,8 @@ def follow_advice(node, cause, proxy=(), http=()):
 
 
 def test_every_node_reports_the_causes_of_all_nodes(start, own_api):
-    nodes = start({"url": own_api.url}, policy_defaults=AWAIT_COMMITS, nodes=3)
+    unprotecting = {"fallback": "none", "per_caller": False}
+    nodes = start({"url": own_api.url}, proxy=unprotecting, policy_defaults=AWAIT_COMMITS, nodes=3)
     own_api.routes["/kept"] = (200, FRESH, b"{}")
     for cause, (headers, sent, _) in UNPROTECTED.items():
         own_api.routes[f"/{cause}"] = (200, headers, b"{}")
@@ -62,7 +63,7 @@ def test_every_node_reports_the_causes_of_all_nodes(start, own_api):
         [upstream] = json.loads(call(node.client_port, "/v1/upstreams").body)["upstreams"]
         assert upstream["proxies"][0]["causes"] == proxy["causes"]
 
-        shown, checked = holdfast(node, "upstream", "show", "api"), holdfast(node, "check")
+        shown, checked = (holdfast(node, "upstream", "show", "api"), holdfast(node, "check"))
         assert checked.startswith("OK ")
         for text in (shown, checked):
             assert "81% of recent responses (13 of 16) would not survive an outage" in text
@@ -89,7 +90,7 @@ def test_check_omits_a_proxy_whose_responses_survive(start, own_api):
 
 def test_advice_protects_a_client_that_keeps_missing(start, own_api):
     http = {"url": own_api.url, "headers": {"authorization": SERVICE_KEY}}
-    [node] = start(http, version=2, proxy={"allow_writes": False}, policy_defaults=AWAIT_COMMITS)
+    [node] = start(http, proxy={"allow_writes": False}, policy_defaults=AWAIT_COMMITS)
     # By cause: the request, in which `{}` changes with each run, the setting that helps, and what else is named.
     clients = {
         "new_parameter": ({"target": "/a?q=up&time={}"}, {"ignore_parameters": ["time"]}, "`time`"),
@@ -117,7 +118,7 @@ def test_advice_protects_a_client_that_keeps_missing(start, own_api):
 
 
 def test_advice_fits_a_cache_for_each_caller(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, policy_defaults=AWAIT_COMMITS)
+    [node] = start({"url": own_api.url}, policy_defaults=AWAIT_COMMITS)
     own_api.routes["/a"] = (200, {"Cache-Control": "no-store"}, b"{}")
     call(node.proxy_port, "/a", Authorization="Bearer own")
     assert "own encrypted copy" in causes(node)["no_store"]["remedy"]
@@ -144,7 +145,7 @@ def test_tarballs_past_the_proxy_are_named(start, own_api):
         return 200, FRESH | {"Content-Encoding": "gzip"}, gzip.compress(body.encode())
 
     own_api.routes["/a"] = own_api.routes["/b"] = metadata
-    [node] = start({"url": own_api.url}, version=2)
+    [node] = start({"url": own_api.url})
     host = f"127.0.0.1:{node.proxy_port}"
     npm = {"User_Agent": "npm/10.8.2", "Accept_Encoding": "gzip"}
     call(node.proxy_port, "/a", **npm)
@@ -166,7 +167,7 @@ def test_read_that_meets_an_outage_has_failed(start, own_api, failure):
     call(node.proxy_port, "/a", Authorization="Bearer own")
     assert json.loads(holdfast(node, "upstream", "show", "api", "-o", "json"))["usage"]["reads"]["failed"] == 4
     assert node.metric("proxy_requests_total", 'outcome="failed"') == 4
-    assert {name: cause["responses"] for name, cause in causes(node).items()} == {"failed": 2, "credential": 1}
+    assert {name: cause["responses"] for name, cause in causes(node).items()} == {"failed": 3}
 
 
 def test_refusal_says_why(start, own_api):

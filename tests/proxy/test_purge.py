@@ -45,6 +45,7 @@ def store_variants(routes, ports, path, base="/v1", **headers):
     """Stores `old` for each language, and then has the origin respond with `new`."""
     routes[base + path] = (200, VARIES, b"old")
     for port in ports:
+        stored(port, path, **headers)
         for language in LANGUAGES:
             stored(port, path, Accept_Language=language, **headers)
     routes[base + path] = (200, VARIES, b"new")

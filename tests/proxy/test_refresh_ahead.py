@@ -1,4 +1,4 @@
-"""Under `version: 2`, a response without a stale window is refreshed before its readers would wait."""
+"""A response without a stale window is refreshed before its readers would wait."""
 
 import json
 import subprocess
@@ -17,7 +17,7 @@ def nodes(start_for_module):
         {"match": "api/ahead/off", "eager_refresh_threshold": 0},
         {"match": "api/ahead/spaced", "min_refresh_interval": "1s"},
     ]
-    return start_for_module({}, version=2, policies=policies, policy_defaults={"ttl_jitter": 0})
+    return start_for_module({}, policies=policies, policy_defaults={"ttl_jitter": 0})
 
 
 def holdfast(node, *arguments):

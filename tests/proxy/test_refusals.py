@@ -1,10 +1,9 @@
-"""Under version 2, only the configuration and the origin's `Retry-After` keep a miss or a write from the origin."""
+"""Only the configuration and the origin's `Retry-After` keep a miss or a write from the origin."""
 
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
 from api import DEFAULTS, FRESH, call, until
 
 OK = (200, FRESH, b"{}")
@@ -28,14 +27,14 @@ class Gauge:
 
 
 def test_retry_reaches_the_origin(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, **DEFAULTS)
+    [node] = start({"url": own_api.url}, **DEFAULTS)
     responses = iter([(502, {}, b"once"), OK])
     own_api.routes["/a"] = lambda _: next(responses)
     assert [call(node.proxy_port, "/a").status for _ in range(2)] == [502, 200]
 
 
 def test_first_requests_after_an_outage_succeed(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, **DEFAULTS)
+    [node] = start({"url": own_api.url}, **DEFAULTS)
     own_api.routes["/a"] = (500, {}, b"down")
     assert {call(node.proxy_port, f"/a?{number}").body for number in range(60)} == {b"down"}
     own_api.routes["/a"] = OK
@@ -43,16 +42,15 @@ def test_first_requests_after_an_outage_succeed(start, own_api):
     assert len(own_api.requests) == 62
 
 
-@pytest.mark.parametrize("settings", [{"version": 1}, {"version": 2, "policy_defaults": {"error_ttl": "1min"}}])
-def test_version_1_and_an_explicit_error_ttl_hold_a_miss_back(start, own_api, settings):
-    [node] = start({"url": own_api.url}, **settings)
+def test_explicit_error_ttl_holds_a_miss_back(start, own_api):
+    [node] = start({"url": own_api.url}, policy_defaults={"error_ttl": "1min"})
     own_api.routes["/a"] = (502, {}, b"down")
     assert {call(node.proxy_port, "/a").status for _ in range(10)} == {502}
     assert len(own_api.requests) < 5
 
 
 def test_retry_after_holds_its_endpoint_until_a_second_is_throttled(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, **DEFAULTS)
+    [node] = start({"url": own_api.url}, **DEFAULTS)
     own_api.routes |= {"/search/1": THROTTLED, "/export": THROTTLED, "/search/2": OK, "/users": OK}
     assert call(node.proxy_port, "/search/1?q=a").status == 429
     assert call(node.proxy_port, "/search/2?q=b").status in (429, 503)
@@ -63,7 +61,7 @@ def test_retry_after_holds_its_endpoint_until_a_second_is_throttled(start, own_a
 
 
 def test_default_limit_lets_slow_misses_run_at_once(start, own_api, stack):
-    [node] = start({"url": own_api.url}, version=2, **DEFAULTS)
+    [node] = start({"url": own_api.url}, **DEFAULTS)
     released = threading.Event()
     pool = stack.enter_context(ThreadPoolExecutor(100))
     stack.callback(released.set)
@@ -76,7 +74,7 @@ def test_default_limit_lets_slow_misses_run_at_once(start, own_api, stack):
 
 
 def test_default_limit_queues_quick_misses(start, own_api):
-    [node] = start({"url": own_api.url}, version=2, **DEFAULTS)
+    [node] = start({"url": own_api.url}, **DEFAULTS)
     own_api.routes["/a"] = gauge = Gauge(0.2)
     with ThreadPoolExecutor(120) as pool:
         assert set(pool.map(lambda number: call(node.proxy_port, f"/a?{number}").status, range(120))) == {200}
@@ -84,7 +82,7 @@ def test_default_limit_queues_quick_misses(start, own_api):
 
 
 def test_configured_limit_covers_all_nodes_and_open_streams_do_not_use_it_up(start, own_api, stack, hang):
-    nodes = start({"url": own_api.url}, version=2, upstream={"max_concurrent": 2}, nodes=3)
+    nodes = start({"url": own_api.url}, upstream={"max_concurrent": 2}, nodes=3)
 
     def events():
         yield b"data: 1\n\n"
@@ -107,16 +105,8 @@ def test_configured_limit_covers_all_nodes_and_open_streams_do_not_use_it_up(sta
 
 
 def test_writes_to_one_url_get_the_whole_configured_limit(start, own_api):
-    nodes = start({"url": own_api.url}, version=2, upstream={"max_concurrent": 6}, nodes=3, shards=3)
+    nodes = start({"url": own_api.url}, upstream={"max_concurrent": 6}, nodes=3, shards=3)
     own_api.routes["/a"] = gauge = Gauge(0.2)
     with ThreadPoolExecutor(30) as pool:
         assert set(pool.map(lambda _: call(nodes[0].proxy_port, "/a", "PUT").status, range(60))) == {200}
     assert 2 < gauge.peak <= 6
-
-
-def test_default_limit_queues_quick_writes_under_version_1(start, own_api):
-    [node] = start({"url": own_api.url}, **DEFAULTS)
-    own_api.routes["/a"] = gauge = Gauge(0.2)
-    with ThreadPoolExecutor(120) as pool:
-        assert set(pool.map(lambda _: call(node.proxy_port, "/a", "PUT").status, range(120))) == {200}
-    assert gauge.peak <= 50

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from email.utils import formatdate
 
 import pytest
-from api import FRESH, Api, Request, Response, call, stored, until
+from api import FRESH, Api, Request, Response, call, reload, stored, until
 from harness.holdfast import Node
 from harness.process import restart
 from harness.seed import seeded_bytes
@@ -132,6 +132,19 @@ def test_variants_are_revalidated_apart(api: Api, port: int) -> None:
     for name, number in [("de", "0"), ("fr", "1")]:
         response = cached(port, "/varied", X_Language=name)
         assert (response.body, response.headers["X-Number"]) == (name.encode() + BODY, number)
+
+
+@pytest.mark.parametrize("sharing", [{"vary_headers": []}, {"ignore_headers": ["x-workspace"]}])
+@pytest.mark.parametrize("second", [{"X_Workspace": "south"}, {}], ids=["tenant", "anonymous"])
+def test_304_files_no_body_under_another_request(
+    start: Callable[..., list[Node]], own_api: Api, sharing: dict[str, list[str]], second: dict[str, str]
+) -> None:
+    [node] = start({"url": own_api.url}, proxy=sharing, policy_defaults=PATIENT)
+    own_api.routes["/plan"] = lambda request: unchanged(ETAG, request.headers.get("X-Workspace", "").encode())(request)
+    stored(node.proxy_port, "/plan", X_Workspace="north")
+    assert refetch(node.proxy_port, "/plan", **second).body == b"north"
+    reload(node, **dict.fromkeys(sharing))
+    assert call(node.proxy_port, "/plan", **second).body == second.get("X_Workspace", "").encode()
 
 
 def test_unchanged_copy_is_revalidated(api: Api, nodes: list[Node], port: int) -> None:

@@ -15,7 +15,7 @@ DOWN = (503, {}, b"down")
 @pytest.fixture(scope="module")
 def nodes(start_for_module):
     proxy = {"fallback": "all", "per_caller": True, "vary_headers": ["X-Tenant", "x-partition-key"]}
-    return start_for_module({"headers": {"authorization": SERVICE_KEY}}, proxy=proxy, version=2, nodes=3, shards=2)
+    return start_for_module({"headers": {"authorization": SERVICE_KEY}}, proxy=proxy, nodes=3, shards=2)
 
 
 def echo(*names, **headers):
@@ -130,7 +130,7 @@ def test_variant_serves_an_outage_after_the_first_response_is_withdrawn(start, o
 
 
 def test_variant_without_a_first_response_waits_once_for_an_explicit_timeout(start, own_api, stack):
-    [node] = start({"url": own_api.url}, policy_defaults={"hard_timeout": "2s"})
+    [node] = start({"url": own_api.url}, proxy={"vary_headers": []}, policy_defaults={"hard_timeout": "2s"})
     own_api.routes["/greeting"] = echo("X-Language", Vary="X-Language")
     for language in ("de", "fr"):
         stored(node.proxy_port, "/greeting", X_Language=language)

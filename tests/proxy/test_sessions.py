@@ -3,9 +3,8 @@
 import json
 
 import pytest
-from api import FRESH, SERVICE_KEY, call, stored, until
+from api import FRESH, SERVICE_KEY, call, reload, stored, until
 from test_protection import causes, holdfast
-from test_version_reload import reload
 
 SESSIONS = ["X-JFrog-Art-Api", "X-Metabase-Session", "vmware-api-session-id", "Unleash-InstanceId", "X-Token-V2"]
 
@@ -20,7 +19,7 @@ def keys(node):
 
 def test_session_is_neither_stored_nor_shown_and_keeps_the_upstreams_credential(start, own_api):
     http = {"url": own_api.url, "headers": {"authorization": SERVICE_KEY}}
-    nodes = start(http, version=2, nodes=3, proxy={"replace_credentials": True})
+    nodes = start(http, nodes=3, proxy={"replace_credentials": True})
     reads = [(name, f"secret-of-{user}") for name in SESSIONS for user in range(6)]
     for name, secret in reads:
         own_api.routes[f"/{name}"] = echo(name, "Authorization")
@@ -38,15 +37,15 @@ def test_session_is_neither_stored_nor_shown_and_keeps_the_upstreams_credential(
     assert b"api/X-Token-V2" in contents and b"secret-of" not in contents
 
 
-def test_session_that_was_stored_before_version_2_is_deleted(start, own_api):
-    [node] = start({"url": own_api.url}, proxy={"vary_headers": "all"})
+def test_session_that_was_stored_under_earlier_settings_is_deleted(start, own_api):
+    [node] = start({"url": own_api.url}, proxy={"vary_headers": ["all", "x-metabase-session"]})
     own_api.routes["/me"] = own_api.routes["/open"] = echo("X-Metabase-Session")
     for user in range(12):
         stored(node.proxy_port, "/me", X_Metabase_Session=str(user))
     stored(node.proxy_port, "/open")
     assert "new_header" not in causes(node)
     assert len(keys(node)) == 13
-    reload(node, 2)
+    reload(node, vary_headers=None)
     until(lambda: keys(node) == ["api/open"])
 
 
@@ -61,7 +60,7 @@ def test_session_that_was_stored_before_version_2_is_deleted(start, own_api):
     ],
 )
 def test_callers_share_only_what_no_header_selects(start, own_api, ignored, name, is_shared):
-    [node] = start({"url": own_api.url}, version=2, proxy={"ignore_headers": ignored or None})
+    [node] = start({"url": own_api.url}, proxy={"ignore_headers": ignored or None})
     own_api.routes["/a"] = echo(name)
     stored(node.proxy_port, "/a", **{name: "1"})
     assert json.loads(call(node.proxy_port, "/a", **{name: "2"}).body) == ["1" if is_shared else "2"]

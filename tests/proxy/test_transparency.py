@@ -138,13 +138,13 @@ def test_truncated_body_never_looks_complete(api, port):
     api.routes["/v1/cut"] = (200, FRESH, [b"half", None])
     assert call(port, "/cut").status == 502
     with pytest.raises((http.client.IncompleteRead, ConnectionError)):
-        call(port, "/cut", Cookie="a")
+        call(port, "/cut", Cache_Control="no-store")
 
 
 def test_metrics_and_overview_count_outcomes(start, own_api):
     [node] = start({"url": own_api.url}, policy_defaults={"soft_timeout": "20s"})
     own_api.routes["/a"] = (200, FRESH, b"a")
-    for method, headers in [("GET", {}), ("GET", {}), ("GET", {"Cookie": "a"}), ("PUT", {}), ("TRACE", {})]:
+    for method, headers in [("GET", {}), ("GET", {}), ("GET", {"If_Match": "*"}), ("PUT", {}), ("TRACE", {})]:
         call(node.proxy_port, "/a", method, **headers)
     [proxy] = json.loads(call(node.client_port, "/v1/overview").body)["proxies"]
     assert proxy["requests"] == {"fetched": 1, "hit": 1, "passed": 1, "write": 1, "failed": 1, "stale": 0}

@@ -46,7 +46,7 @@ def test_repeated_reads_pass_through_and_count_as_misses(start, own_api, headers
 
 
 def test_callers_own_credential_reaches_the_origin(start, own_api):
-    [node] = start({"url": own_api.url}, version=2)
+    [node] = start({"url": own_api.url})
     own_api.routes["/a"] = (200, NO_STORE, b"own")
     until(lambda: is_passed(node, own_api, Authorization="Bearer ann", Cookie="a=1"))
     assert {(sent.headers["Authorization"], sent.headers["Cookie"]) for sent in own_api.requests} == {
@@ -65,7 +65,7 @@ def test_follower_needs_no_leader(start, own_api, stack):
 
 
 def test_first_reusable_response_is_stored_for_an_outage(start, own_api):
-    follower, *_ = start({"url": own_api.url}, version=2, nodes=3)
+    follower, *_ = start({"url": own_api.url}, nodes=3)
     learn(follower, own_api)
     own_api.routes["/a"] = (200, FRESH, b"shared")
     assert call(follower.proxy_port, "/a").body == b"shared"
@@ -151,7 +151,7 @@ def test_proxy_still_selects_and_leaves_out_ignored_parameters(start, own_api):
     assert call(node.proxy_port, "/a", "HEAD").status == 200
     assert call(node.proxy_port, "/a", Range="bytes=1-")[::2] == (206, b"wn")
     assert call(node.proxy_port, "/a", If_None_Match='"1"').status == 304
-    assert {(sent.method, sent.target) for sent in own_api.requests} == {("GET", "/a")}
+    assert {(sent.method, sent.target) for sent in own_api.requests} == {("GET", "/a"), ("HEAD", "/a")}
 
 
 def test_configured_timeout_applies(start, own_api, hang):

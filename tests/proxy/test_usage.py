@@ -92,7 +92,7 @@ def test_proxy_saves_no_passed_call_and_lists_only_urls(start: Start, own_api: A
 
 
 def test_hit_ratio_counts_every_read_of_a_proxy(start: Start, own_api: Api) -> None:
-    follower, *_ = start({"url": own_api.url}, version=2, nodes=3, proxy={"bypass": ["/live"]})
+    follower, *_ = start({"url": own_api.url}, nodes=3, proxy={"bypass": ["/live"]})
     own_api.routes["/kept"] = own_api.routes["/live"] = (200, FRESH, b"{}")
     own_api.routes["/private"] = (200, {"Cache-Control": "no-store"}, b"{}")
     own_api.routes["/broken"] = (503, {}, b"{}")
@@ -140,7 +140,9 @@ def test_hot_keys_need_a_read_grant(start: Start, own_api: Api) -> None:
 
 
 def test_inspect_on_a_follower_knows_the_reads_of_other_nodes(start: Start, own_api: Api) -> None:
-    follower, _, leader = start({"url": own_api.url}, nodes=3, **users(own_api))
+    follower, _, leader = start(
+        {"url": own_api.url}, nodes=3, **users(own_api, {"match": "user/7*", "refresh": "on_access"})
+    )
 
     def inspect(node: Node) -> Any:
         return json.loads(call(node.client_port, "/v1/inspect/user/7").body)

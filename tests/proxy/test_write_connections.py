@@ -1,4 +1,4 @@
-"""Under version 2, a write may take a connection that has just answered. It is still sent only once."""
+"""A write may take a connection that has just answered. It is still sent only once."""
 
 import socket
 import threading
@@ -42,14 +42,8 @@ def write(node, body=b"x", pause=PAUSE_SECONDS):
     return call(node.proxy_port, "/a", "POST", body).status
 
 
-def test_version_1_dials_for_each_write(start, origin):
-    [node] = start({"url": origin.url})
-    assert [write(node) for _ in range(4)] == [200] * 4
-    assert len(set(origin.used)) == len(origin.used) == 4
-
-
 def test_write_reuses_only_a_connection_that_has_just_answered(start, origin):
-    [node] = start({"url": origin.url}, version=2)
+    [node] = start({"url": origin.url})
     assert [write(node) for _ in range(8)] == [200] * 8
     earlier = set(origin.used)
     # A busy machine may let a connection become idle.
@@ -59,7 +53,7 @@ def test_write_reuses_only_a_connection_that_has_just_answered(start, origin):
 
 
 def test_write_on_a_reused_connection_is_not_repeated(start, origin):
-    [node] = start({"url": origin.url}, version=2)
+    [node] = start({"url": origin.url})
     origin.response = lambda: None if origin.used.count(origin.used[-1]) > 1 else (200, {}, b"done")
     bodies = [b"%d" % number for number in range(8)]
     statuses = [write(node, body) for body in bodies]
@@ -74,7 +68,7 @@ def test_writes_succeed_if_the_origin_closes_without_notice(start, origin):
         connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ndone")
         connection.shutdown(socket.SHUT_RDWR)
 
-    [node] = start({"url": origin.url}, version=2)
+    [node] = start({"url": origin.url})
     origin.response = close_after_response
     assert {write(node, pause=pause) for pause in [0] * 30 + [PAUSE_SECONDS] * 3} == {200}
     assert len(origin.requests) == 33

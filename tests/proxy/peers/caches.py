@@ -36,7 +36,6 @@ class Cluster:
         peers = [f"127.0.0.1:{ports['peer']}" for ports in self.ports.values()]
         listen = {name: f"127.0.0.1:{port}" for name, port in self.ports[node].items()}
         return {
-            "version": 2,
             "node": {"name": node, "data_dir": str(self.directory / node)},
             "listen": {name: listen[name] for name in LISTENERS},
             "cluster": {"expect": self.size, "discover": peers} | self.settings,

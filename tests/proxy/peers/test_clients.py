@@ -23,7 +23,7 @@ def base_urls(start, own_api):
     """Yields one node's base URL, and another's once the origin has stopped and its responses are stale."""
 
     def phases():
-        nodes = start({"url": own_api.url, "headers": {"authorization": "Bearer service-key"}}, nodes=3, version=2)
+        nodes = start({"url": own_api.url, "headers": {"authorization": "Bearer service-key"}}, nodes=3)
         yield f"http://127.0.0.1:{nodes[0].proxy_port}"
         own_api.close()
         time.sleep(2)

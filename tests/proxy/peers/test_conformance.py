@@ -70,7 +70,7 @@ def test_holdfast_passes_as_many_required_tests_as_the_better_peer(start, stack,
     for port, command in commands.items():
         server = stack.enter_context(spawn(command, tmp_path / f"{command[0]}.log"))
         server.wait_until_ready(lambda port=port: call(port, "/state/none").status == 404)
-    follower, *_ = start({"url": f"http://127.0.0.1:{origin}"}, nodes=3, version=2, proxy=PROXY, policy_defaults=STRICT)
+    follower, *_ = start({"url": f"http://127.0.0.1:{origin}"}, nodes=3, proxy=PROXY, policy_defaults=STRICT)
 
     tests = {test["id"]: test for test in node("--input-type=module", "-e", LIST)}
     required = [

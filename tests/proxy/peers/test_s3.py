@@ -36,7 +36,6 @@ def test_private_bucket(start, weed, tmp_path):
     node, *_ = start(
         {"url": url, "auth": AUTH},
         nodes=3,
-        version=2,
         secrets={"key": {"file": str(tmp_path / "key")}},
         upstreams={"objects": {"http": {"url": url + "/bucket/{1:path}", "auth": AUTH}}},
         policies=[{"match": "object/*", "upstream": "objects"}],
@@ -67,7 +66,7 @@ def test_boto3_changes_only_its_endpoint(start, weed, tmp_path, monkeypatch, sch
     if scheme == "https":
         authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "node.pem")
         config["tls"] = {"client": {"cert": str(tmp_path / "node.pem"), "key": str(tmp_path / "node.pem")}}
-    node, *_ = start({"url": url, "auth": AUTH}, nodes=3, version=2, policy_defaults={"ttl": "1h"}, **config)
+    node, *_ = start({"url": url, "auth": AUTH}, nodes=3, policy_defaults={"ttl": "1h"}, **config)
     monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
     client = partial(boto3.Session().client, "s3", "us-east-1", aws_access_key_id="id", aws_secret_access_key="key")
     endpoint = f"{scheme}://127.0.0.1:{node.proxy_port}"
