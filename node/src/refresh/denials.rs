@@ -164,6 +164,10 @@ impl Denials {
         }
     }
 
+    pub(crate) fn denies_all(&self) -> bool {
+        self.0.lock().denies_all()
+    }
+
     pub(crate) fn forget(&self, key: &Key) {
         self.0.lock().forget(key);
     }

@@ -323,14 +323,6 @@ impl KeyFills {
     }
 }
 
-impl Received {
-    pub(super) fn is_exclusive(&self) -> bool {
-        self.sharing
-            .as_ref()
-            .is_none_or(|sharing| sharing.is_exclusive)
-    }
-}
-
 impl SharedCall {
     /// Makes the caller a reader, until it drops the result.
     pub(super) fn subscribe(&self) -> watch::Receiver<Progress> {

@@ -249,7 +249,10 @@ impl Waiter<'_> {
             return progress.outcome.is_none();
         };
         let is_usable = match &progress.outcome {
-            Some(Outcome::Response(received)) => !received.is_exclusive(),
+            // A reader that this call has just turned down would otherwise spend its rounds on it.
+            Some(Outcome::Response(received)) => received.sharing.as_ref().is_some_and(|sharing| {
+                !sharing.is_exclusive && self.is_recent(seat, sharing.reusable_for)
+            }),
             Some(Outcome::Failed(..) | Outcome::Skipped) => false,
             // The origin may have hung, and recovered since.
             None => !progress.is_silent || progress.arriving.is_some() || progress.is_committing,
@@ -401,7 +404,7 @@ impl Waiter<'_> {
             let Some(sharing) = received
                 .sharing
                 .as_ref()
-                .filter(|_| !received.is_exclusive())
+                .filter(|sharing| !sharing.is_exclusive)
             else {
                 return ControlFlow::Continue(Retry::Alone);
             };

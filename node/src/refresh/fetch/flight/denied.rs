@@ -74,6 +74,12 @@ impl FetchAttempt<'_> {
         match verdict {
             // The overlay cannot demote a value, and leaves the stored one alone.
             DenialVerdict::Doubted if self.term == NO_TERM => return DenialVerdict::Confirmed,
+            // The key's next call may be the leader's, which would know nothing of this node's doubt.
+            DenialVerdict::Doubted
+                if self.flight.replica.leads().is_none() && !self.queue.denials.denies_all() =>
+            {
+                return DenialVerdict::Confirmed;
+            }
             DenialVerdict::Doubted => {
                 self.queue.gate.failures.forget(&self.flight.key);
                 if !is_demoted(live) || live.failure().is_some() {
