@@ -1,4 +1,4 @@
-//! Gives a new cluster's shard a state whose revision is the time of its formation, so that no version
+//! Gives a new cluster's shard a state whose revision follows the time of its formation, so that no version
 //! or `ETag` of an earlier cluster names one of its values.
 //!
 //! ```text

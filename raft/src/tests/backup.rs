@@ -5,7 +5,7 @@ use futures::TryStreamExt as _;
 use holdfast_proto::image;
 
 use super::group::{Node, formed_of, nodes, patience, set, stop, until, until_async};
-use crate::Replica;
+use crate::{Replica, cluster::lineage::epoch::founding_revision};
 
 /// Retries until the shard has a leader.
 async fn write(replica: &Replica, key: &str) {
@@ -36,7 +36,10 @@ async fn snapshot_holds_acknowledged_writes_and_cleans_up() {
     let file = saved(node).await;
     let header = image::check(file.as_slice()).expect("whole");
     assert_eq!((header.shards.len(), header.may_be_behind), (2, false));
-    assert_eq!(header.shards[0].revision, header.epoch + 1);
+    assert_eq!(
+        header.shards[0].revision,
+        founding_revision(header.epoch) + 1
+    );
 
     // Whoever does not take it to its end leaves nothing either.
     drop(node.replicas().save_snapshot().expect("it is ready"));
@@ -101,7 +104,10 @@ mod durable {
             let recovered =
                 recover(&dir, recovery, &Clock::system(), |_, _| {}).expect("recovered");
             assert_eq!(recovered.old_cluster_id, before.cluster_id);
-            assert_eq!(recovered.founded.shards[0].revision, before.epoch + 2);
+            assert_eq!(
+                recovered.founded.shards[0].revision,
+                founding_revision(before.epoch) + 2
+            );
             assert_eq!(recovered.doubts, [""; 0]);
             assert_eq!(
                 recovered.replaced.is_some(),

@@ -183,7 +183,7 @@ impl Bootstrap {
             shards: self.local.options().shards,
             placement: *self.local.configured_placement().lock(),
             epoch,
-            first_revision: rules::first_revision(met, epoch),
+            first_revision: rules::first_revision(met, epoch::founding_revision(epoch)),
             hash_tags: slot_rule.uses_hash_tags(),
             redis_slots: slot_rule == SlotRule::Redis,
         };

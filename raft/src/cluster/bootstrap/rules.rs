@@ -293,12 +293,12 @@ fn numbered(mut members: Vec<Member>) -> Vec<Member> {
     members
 }
 
-/// Returns the revision at which a cluster that forms in `epoch` begins. A founder of release 0.1.4
-/// begins at 0 in any case, so the others then must too.
-pub(super) fn first_revision(met: &[DiscoveredNode], epoch: u64) -> Revision {
+/// Returns the revision at which a new cluster begins. A founder of release 0.1.4 begins at 0 instead
+/// of `wanted` in any case, so the others then must too.
+pub(super) fn first_revision(met: &[DiscoveredNode], wanted: Revision) -> Revision {
     let mut founders = met.iter().filter(|met| met.can_bootstrap());
     if founders.all(|met| met.hello.supports_first_revision) {
-        epoch
+        wanted
     } else {
         0
     }

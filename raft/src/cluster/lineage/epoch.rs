@@ -1,6 +1,6 @@
-//! Chooses a new cluster's epoch and, after a restore or recovery, its first revision.
+//! Chooses a new cluster's epoch and its first revision.
 //!
-//! Both follow the wall clock in microseconds. Data does not show what happened after it was copied:
+//! After a restore or recovery, both follow the wall clock in microseconds. Data does not show what happened after it was copied:
 //! the cluster may have gone on, or been restored from the same backup. But a shard makes fewer than
 //! a million changes per second, so none of those clusters has a revision ahead of the clock.
 
@@ -25,6 +25,13 @@ const SECONDS_MAX: u64 = 1 << 40;
 /// clusters that form in the same millisecond.
 pub(crate) fn at(wall_ms: Millis) -> u64 {
     micros(wall_ms).min(CLOCK_MAX) + rand::random_range(0..1_000_u64)
+}
+
+/// Returns the first revision of a cluster that forms from empty nodes. It counts in steps of 10 µs, which is
+/// faster than a shard keeps changing, and starts over every 2.8 years. From 2^44 on, a session token would
+/// require more than its reads have seen; see [`Token::note_lag`](holdfast_proto::Token::note_lag).
+pub(crate) fn founding_revision(epoch: u64) -> Revision {
+    epoch / 10 % (1 << 43)
 }
 
 /// Returns the epoch of a cluster that is created now from the data of `epoch`.

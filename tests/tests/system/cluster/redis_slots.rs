@@ -105,6 +105,8 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
     set_rule(&cluster, 1, "rule: redis", "rule: hash_tags")?;
     cluster.start_together(&[0]).await?;
     cluster.ready(0).await?;
+    let founder = cluster.here(0)?.replicas();
+    let founded_at = founder.replica(0).map(|first| first.applied().revision);
     write_keys(&cluster).await?;
     cluster.start_node(1).await?;
     cluster.ready(1).await?;
@@ -113,8 +115,7 @@ async fn joining_node_adopts_the_rule_and_an_older_version_is_refused() -> anyho
     assert_eq!((status, body.as_str()), (200, "foo"));
     let replicas = cluster.here(0)?.replicas();
     let first = replicas.replica(0).map(|first| first.applied().revision);
-    let epoch = replicas.status().await.epoch;
-    assert_eq!(first, Some(epoch), "shard 0 has stored a key");
+    assert_eq!(first, founded_at, "shard 0 has stored a key");
 
     let mut redis = RespConnection::open(cluster.addresses(1).resp).await?;
     let both = RespReply::Array(vec![RespReply::Ok, RespReply::Ok]);

@@ -183,7 +183,7 @@ async fn watch_from_a_read_of_an_old_key_replays_nothing() -> anyhow::Result<()>
     write_keys(&writer, "between").await?;
     let hit = reader.get("old").await?.token;
     let miss = read(&reader, "missing").await?.token;
-    assert_eq!((hit.revision(0), miss.revision(0)), (old, miss.epoch()));
+    assert_eq!((hit.revision(0), miss.revision(0)), (old, old - 1));
 
     let next = writer.set("next", "v").await?.version;
     for token in [hit, miss, reader.token()] {

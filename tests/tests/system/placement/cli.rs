@@ -115,8 +115,15 @@ async fn memory_node_cannot_join_a_placed_cluster() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_member_prevents_placement() -> anyhow::Result<()> {
-    let cluster = start_with_memory_node(in_process()).await?;
-    cluster.ready(3).await?;
+    // Only a founder can have another engine, because a later member starts from a snapshot.
+    let mut cluster = in_process().in_memory().nodes(4, 4).shards(3).configure()?;
+    let file = cluster.config_file(3).to_owned();
+    let config = std::fs::read_to_string(&file)?;
+    std::fs::write(&file, format!("{config}storage: {{engine: memory}}\n"))?;
+    cluster.start_together(&[0, 1, 2, 3]).await?;
+    for node in 0..cluster.len() {
+        cluster.ready(node).await?;
+    }
     let why = refused(&User::of(&cluster, 0), "placement set --replicas 3").await?;
     let cause = format!("`{}` uses the memory engine", cluster.name(3));
     assert!(why.contains(&cause), "{why}");
