@@ -15,8 +15,8 @@ use super::{
     failure::Failure,
     import::ImportCommand,
     keys::{
-        ChangeArguments, GetArguments, InspectArguments, RefreshArguments, ScanArguments,
-        SetArguments, TouchArguments, WatchArguments,
+        ChangeArguments, DeleteArguments, GetArguments, InspectArguments, RefreshArguments,
+        ScanArguments, SetArguments, TouchArguments, WatchArguments,
     },
     lease::LeaseCommand,
     output::OutputFormat,
@@ -87,7 +87,7 @@ pub(super) enum Command {
     AtomicGet(AtomicGetArguments),
     /// Delete a key, or all keys with a prefix or tag
     #[command(visible_alias = "delete")]
-    Del(ChangeArguments),
+    Del(DeleteArguments),
     /// Mark keys as stale. They are fetched again, and remain the fallback for an outage
     Invalidate(ChangeArguments),
     /// Refetch stored keys from their upstream now, even if they are fresh

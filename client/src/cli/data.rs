@@ -14,8 +14,8 @@ use super::{
     failure::{Failure, print_stderr},
     json,
     keys::{
-        ChangeArguments, GetArguments, InspectArguments, RefreshArguments, ScanArguments,
-        SetArguments, Target, TouchArguments, with_lifetimes,
+        ChangeArguments, DeleteArguments, GetArguments, InspectArguments, RefreshArguments,
+        ScanArguments, SetArguments, Target, TouchArguments, with_lifetimes,
     },
     output::{self, Output, OutputFormat, display_bytes, safe},
 };
@@ -128,11 +128,11 @@ pub(super) async fn touch(
 
 pub(super) async fn delete(
     client: &Client,
-    arguments: ChangeArguments,
+    arguments: DeleteArguments,
     output: &mut Output,
 ) -> Result<Outcome, Failure> {
-    let is_preview = arguments.preview;
-    match arguments.target.target()? {
+    let is_preview = arguments.change.preview;
+    match arguments.change.target.target()? {
         target if is_preview => preview(client, target, output).await,
         Target::Key(key) => done(&client.delete(key).await?, output),
         Target::Many(scope) => {

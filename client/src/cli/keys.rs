@@ -73,6 +73,15 @@ pub(super) struct ChangeArguments {
 }
 
 #[derive(Debug, Args)]
+pub(super) struct DeleteArguments {
+    #[command(flatten)]
+    pub(super) change: ChangeArguments,
+    /// Has no effect, because `del` never prompts. Accepted for compatibility
+    #[arg(short, long)]
+    yes: bool,
+}
+
+#[derive(Debug, Args)]
 pub(super) struct RefreshArguments {
     #[command(flatten)]
     pub(super) target: TargetArguments,
@@ -256,12 +265,12 @@ pub(super) struct ReadArguments {
     max_staleness: Option<Duration>,
     /// Behaviour if the node cannot catch up with the session token or staleness bound in time.
     /// By default the read fails, except that a node in failover mode serves session reads
-    #[arg(long, value_enum, ignore_case = true)]
+    #[arg(long, visible_alias = "on-exceeded", value_enum, ignore_case = true)]
     on_behind: Option<WhenBehind>,
     /// Read at or after this position: the `token` field of an earlier JSON response. This is not a
     /// credential; for authentication, see --token-file
     // Parsed later: clap would echo an invalid value, which may be a credential given by mistake.
-    #[arg(long = "session-token", allow_hyphen_values = true)]
+    #[arg(long = "session-token", alias = "token", allow_hyphen_values = true)]
     token: Option<OsString>,
 }
 

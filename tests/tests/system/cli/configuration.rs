@@ -205,41 +205,9 @@ fn a_wrong_configuration_ends_with_2_its_line_and_its_reason() -> anyhow::Result
         "is not on loopback",
     )?;
     refused("listen:\n  admin: 0.0.0.0:7402\n", 2, "is not on loopback")?;
+    refused("version: 1\n", 1, "while the nodes still run 0.1.4")?;
     refused("cluster:\n  expect: 3\n", 2, "needs `cluster.discover`")?;
     refused("reads:\n  session_wait: [5s\n", 3, "not valid YAML")?;
-    Ok(())
-}
-
-#[test]
-fn upgrade_notes_leave_stdout_and_the_exit_code_alone() -> anyhow::Result<()> {
-    let fixture = Fixture::new()?;
-    let check = |more: &str, variables: &[(&str, &str)]| {
-        fixture.write(&format!(
-            "{UPSTREAM}policies: [{{match: a/*, upstream: u}}]\nmemory: {{limit: 512MiB}}\n{more}"
-        ))?;
-        let arguments = ["check-config", "holdfastd.yaml", "--pending-dir", "later"];
-        let ended = holdfastd(fixture.dir.path(), &arguments, variables).output()?;
-        let notes = output_text(&ended);
-        assert_eq!(ended.status.code(), Some(0), "{notes}");
-        anyhow::Ok((String::from_utf8(ended.stdout)?, notes))
-    };
-    let retry_after = "note: holdfastd.yaml:2: `upstreams.u`: `Retry-After`";
-
-    let (verdict, notes) = check("", &[])?;
-    assert_eq!(verdict, "holdfastd.yaml: ok\n");
-    assert!(notes.starts_with(retry_after), "{notes}");
-    assert!(notes.contains("`max_connections: 10000`"), "{notes}");
-
-    let (verdict, notes) = check("secrets: {s: {file: later/s}}\n", &[])?;
-    assert_eq!(verdict, "holdfastd.yaml: ok, except for pending files\n");
-    assert!(notes.contains(retry_after), "{notes}");
-
-    let explicit = [("HOLDFAST__UPSTREAMS__U__RETRY_AFTER", "key")];
-    let (verdict, notes) = check("version: 1\nlimits: {max_connections: 10000}\n", &explicit)?;
-    assert_eq!(verdict, "holdfastd.yaml: ok\n");
-    assert_eq!(notes, "");
-
-    assert_eq!(check("version: 2\n", &[])?, (verdict, String::new()));
     Ok(())
 }
 

@@ -104,7 +104,7 @@ async fn bulk_changes_report_their_scope() -> anyhow::Result<()> {
 async fn delete_all_does_not_prompt_at_a_terminal() -> anyhow::Result<()> {
     let cluster = in_process().nodes(1, 1).start().await?;
     let user = User::of(&cluster, 0);
-    for flags in ["", "-o json"] {
+    for flags in ["", "-o json", "--yes", "-y"] {
         user.done("set k v").await?;
         // script(1) runs the command on a pseudo-terminal. A prompt would read "n" and delete nothing.
         let mut script = Command::new("script");

@@ -384,7 +384,7 @@ async fn a_token_carries_a_session_from_one_command_to_the_next() -> anyhow::Res
         let reader = &users[(round + 1) % 3];
         assert_eq!(
             reader
-                .done(&format!("get k --raw --session-token {token}"))
+                .done(&format!("get k --raw --token {token}"))
                 .await?
                 .text(),
             round.to_string()
