@@ -90,7 +90,8 @@ async fn only_if_cached_triggers_no_refresh() -> anyhow::Result<()> {
     const MINUTE: Duration = Duration::from_secs(60);
     let origin = Origin::start().await?;
     origin.respond(counted());
-    let cluster = cluster(&origin, "ttl: 10min, stale_while_revalidate: 1h").await?;
+    let policy = "ttl: 10min, stale_while_revalidate: 1h, refresh: on_access";
+    let cluster = cluster(&origin, policy).await?;
     let clients: Vec<Client> = (0..3).map(|node| cluster.client(node)).collect();
     for key in [
         "seen", "read-0", "read-1", "read-2", "late-0", "late-1", "late-2",

@@ -128,7 +128,7 @@ async fn request_cache_control_is_honored() -> anyhow::Result<()> {
     let cluster = cluster(&users(
         &origin,
         "",
-        ", ttl: 1min, refresh: never, soft_timeout: 0s",
+        ", ttl: 1min, refresh: never, stale_while_revalidate: 10min, soft_timeout: 0s",
     ))
     .await?;
     let plain = web(&cluster, 0);

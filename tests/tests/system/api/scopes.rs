@@ -179,7 +179,12 @@ async fn p1_bulk_change_survives_killing_every_node() -> anyhow::Result<()> {
 async fn tag_invalidate_refreshes_read_keys() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|path, _| Answer::text(path.to_owned())));
-    let cluster = crate::cluster(users(&origin, "", ", ttl: 1h, tags: [users]")).await?;
+    let cluster = crate::cluster(users(
+        &origin,
+        "",
+        ", ttl: 1h, tags: [users], refresh: on_access",
+    ))
+    .await?;
     let client = cluster.client(1);
     let leader = cluster.client(cluster.leader().await?);
     let keys: Vec<String> = (0..50).map(|n| format!("user/{n}")).collect();

@@ -260,10 +260,10 @@ async fn p3_failed_fetch_keeps_the_stored_value() -> anyhow::Result<()> {
             ),
         ),
         (
-            "404",
+            "401",
             (
                 Behaviour::Answer(Answer {
-                    status: 404,
+                    status: 401,
                     ..bad()
                 }),
                 "STATUS",

@@ -578,11 +578,11 @@ async fn timed_out_scan_returns_a_cursor() {
 async fn batch_get_has_per_key_results() {
     let (cluster, nodes) = start(setup(1).shards(3)).await;
     let node = &nodes[0];
+    let mut lowest = u64::MAX;
     for n in 0..20 {
-        node.client()
-            .set(set(&format!("k{n}"), &format!("v{n}")))
-            .await
-            .unwrap();
+        let request = set(&format!("k{n}"), &format!("v{n}"));
+        let written = node.client().set(request).await.unwrap();
+        lowest = lowest.min(written.into_inner().version);
     }
     let keys = (0..20)
         .map(|n| format!("k{n}"))
@@ -611,7 +611,7 @@ async fn batch_get_has_per_key_results() {
     }
     let token = Token::decode(&response.token).unwrap().unwrap();
     assert!(
-        (0..3).all(|shard| token.revision(shard) > token.epoch()),
+        (0..3).all(|shard| token.revision(shard) >= lowest),
         "{token:?}"
     );
     cluster.stop().await.unwrap();
@@ -620,7 +620,7 @@ async fn batch_get_has_per_key_results() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn miss_fetches_and_upstream_failure_serves_stale() {
     let origin = counting_origin().await;
-    let (cluster, nodes) = start(behind(&origin, 1, "")).await;
+    let (cluster, nodes) = start(behind(&origin, 1, ", stale_while_revalidate: 10min")).await;
     let node = &nodes[0];
     let answer = get(node, "u/a").await;
     assert_eq!(
@@ -682,7 +682,12 @@ async fn miss_fetches_and_upstream_failure_serves_stale() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn zero_threshold_refreshes_only_stale_values() {
     let origin = counting_origin().await;
-    let (cluster, nodes) = start(behind(&origin, 1, ", eager_refresh_threshold: 0")).await;
+    let (cluster, nodes) = start(behind(
+        &origin,
+        1,
+        ", eager_refresh_threshold: 0, stale_while_revalidate: 10min",
+    ))
+    .await;
     let node = &nodes[0];
     assert!(!get(node, "u/a").await.refresh_due);
     cluster.clock.advance(Duration::from_secs(59));

@@ -280,7 +280,7 @@ fn upstreams(origin: &Origin) -> String {
         "upstreams: {{users: {{http: {{url: '{}'}}}}, api: {{http: {{url: '{}'}}}}}}\n\
          policies:\n\
          - {{match: 'user/*', upstream: users, ttl_jitter: 0, ttl: 1h, max_value_bytes: 1KiB}}\n\
-         - {{match: 'api/*', ttl_jitter: 0, ttl: 1h, refresh: never}}\n",
+         - {{match: 'api/*', ttl_jitter: 0, ttl: 1h, refresh: never, stale_while_revalidate: 10min}}\n",
         origin.url("/{1}"),
         origin.url("/"),
     )

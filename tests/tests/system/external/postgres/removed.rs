@@ -37,26 +37,22 @@ async fn is_removed(yaml: String) -> anyhow::Result<bool> {
 #[ignore = "needs postgres"]
 async fn only_a_primary_removes_a_value_by_default() -> anyhow::Result<()> {
     let mut database = Database::with(TABLE).await?;
-    let config = |database: &Database, version: u8, batch: u8, policy: &str| {
+    let config = |database: &Database, batch: u8, policy: &str| {
         let around = format!(", batch_size: {batch}, connect_timeout: 30s, fetch_timeout: 1min");
-        format!(
-            "version: {version}\n{}",
-            database.users(QUERY, &around, policy)
-        )
+        database.users(QUERY, &around, policy)
     };
-    assert!(is_removed(config(&database, 2, 1, "")).await?);
-    assert!(!is_removed(config(&database, 1, 1, "")).await?);
-    assert!(!is_removed(config(&database, 2, 1, ", on_not_found: keep_old")).await?);
+    assert!(is_removed(config(&database, 1, "")).await?);
+    assert!(!is_removed(config(&database, 1, ", on_not_found: keep_old")).await?);
 
     let pooler = PgBouncer::start(&database.server, "transaction", 2).await?;
     let direct = database.server.address().to_string();
-    let pooled = config(&database, 2, 5, "").replace(&direct, &pooler.address().to_string());
+    let pooled = config(&database, 5, "").replace(&direct, &pooler.address().to_string());
     assert!(is_removed(pooled).await?);
 
     let privilege = "EXECUTE ON FUNCTION pg_is_in_recovery";
     let revoke = format!("REVOKE {privilege} FROM PUBLIC");
     database.server.execute(&revoke).await?;
-    assert!(!is_removed(config(&database, 2, 1, "")).await?);
+    assert!(!is_removed(config(&database, 1, "")).await?);
     let grant = format!("GRANT {privilege} TO PUBLIC");
     database.server.execute(&grant).await?;
 
@@ -64,7 +60,7 @@ async fn only_a_primary_removes_a_value_by_default() -> anyhow::Result<()> {
     database.server.kill();
     fs::write(database.server.data_dir().join("standby.signal"), "")?;
     database.server.resume().await?;
-    assert!(!is_removed(config(&database, 2, 5, "")).await?);
-    assert!(is_removed(config(&database, 2, 1, ", on_not_found: negative")).await?);
+    assert!(!is_removed(config(&database, 5, "")).await?);
+    assert!(is_removed(config(&database, 1, ", on_not_found: negative")).await?);
     Ok(())
 }

@@ -53,10 +53,9 @@ async fn few_broken_keys_back_off_without_denying_healthy_ones() -> anyhow::Resu
     cluster.stop().await
 }
 
-/// Starts a cluster whose open breaker tells keys apart.
-async fn version_2(origin: &Origin, breaker: &str) -> anyhow::Result<Cluster> {
+async fn with_broken_keys(origin: &Origin, breaker: &str) -> anyhow::Result<Cluster> {
     origin.respond(fails_broken_keys());
-    cluster(format!("version: 2\n{}", users(origin, breaker, ""))).await
+    cluster(users(origin, breaker, "")).await
 }
 
 /// Reads `broken` new keys that fail, then a healthy one, and returns the result of that read.
@@ -71,7 +70,7 @@ async fn read_round(client: &Client, round: usize, broken: usize) -> anyhow::Res
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_breaker_serves_healthy_keys_among_broken_ones() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
-    let cluster = version_2(&origin, LONG_WINDOW).await?;
+    let cluster = with_broken_keys(&origin, LONG_WINDOW).await?;
     let client = cluster.client(cluster.follower().await?);
     read_round(&client, 0, 4).await?;
     for round in 1..10 {
@@ -84,7 +83,7 @@ async fn open_breaker_serves_healthy_keys_among_broken_ones() -> anyhow::Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_breaker_finds_healthy_keys_that_never_probe() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
-    let cluster = version_2(&origin, ", breaker: {window: 5min, open: 2s}").await?;
+    let cluster = with_broken_keys(&origin, ", breaker: {window: 5min, open: 2s}").await?;
     let client = cluster.client(cluster.follower().await?);
     read_broken(&client, KEYS).await?;
     // Each round outlasts the open time, and its first key takes the probe.
@@ -104,7 +103,7 @@ async fn open_breaker_finds_healthy_keys_that_never_probe() -> anyhow::Result<()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn upstream_that_stops_answering_is_spared() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
-    let cluster = version_2(&origin, LONG_WINDOW).await?;
+    let cluster = with_broken_keys(&origin, LONG_WINDOW).await?;
     let client = cluster.client(cluster.follower().await?);
     read_round(&client, 0, 4).await?;
     origin.respond(Behaviour::status(503));
