@@ -152,7 +152,9 @@ impl RunningFlight<'_> {
             return Some(Box::pin(refresh).await?.into());
         }
         let evidence = flights.breakers.evidence(replica, &fetch);
-        let is_outside = evidence.is_spared_by_breaker(now);
+        // A new leader has seen no failure yet, and would start all due refreshes at once.
+        let is_for_reader = self.cause > FetchCause::Due || flight.reporter.has_waiters();
+        let is_outside = is_for_reader && evidence.is_spared_by_breaker(now);
         let record = flights.breakers.key_record(replica, key, policy);
         let permit = match queue
             .gate
