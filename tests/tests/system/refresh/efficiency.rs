@@ -127,7 +127,7 @@ async fn p5_no_redundant_fetch_across_leader_transfer() -> anyhow::Result<()> {
     const COMMITTED: [&str; 3] = ["stored", "revalidated", "negative"];
     let origin = Origin::start().await?;
     origin.respond(mixed());
-    let policy = ", ttl: 1h, negative_ttl: 45min, min_refresh_interval: 1s";
+    let policy = ", ttl: 1h, negative_ttl: 45min, min_refresh_interval: 1s, refresh: on_access";
     let cluster = in_process()
         .in_memory()
         .extra(users(&origin, "", policy))

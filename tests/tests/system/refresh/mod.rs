@@ -351,7 +351,10 @@ async fn follower_reads_stay_fresh_across_leader_changes() -> anyhow::Result<()>
     const KEYS: usize = 200;
     let origin = Origin::start().await?;
     let cluster = in_process()
-        .extra(users(&origin, "ttl: 20s, ttl_jitter: 0"))
+        .extra(users(
+            &origin,
+            "ttl: 20s, ttl_jitter: 0, refresh: on_access",
+        ))
         .start()
         .await?;
     let reader = cluster.wire(cluster.follower().await?)?;

@@ -27,7 +27,12 @@ async fn refresh_lead(client: &Client, key: &str) -> anyhow::Result<Duration> {
 async fn by_rate_refreshes_only_habits_after_a_transfer() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("v"));
-    let cluster = cluster(users(&origin, "", ", ttl: 140min, refresh: by_rate")).await?;
+    let cluster = cluster(users(
+        &origin,
+        "",
+        ", ttl: 140min, stale_while_revalidate: 1h",
+    ))
+    .await?;
     let client = cluster.client(cluster.leader().await?);
     for key in ["user/steady", "user/once", "user/burst"] {
         stored(&client, key).await?;
@@ -66,7 +71,11 @@ async fn most_read_key_overtakes_a_backlog() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::text("v"));
     let limits = ", max_concurrent: 1, fetch_timeout: 60s";
-    let rules = users(&origin, limits, ", ttl: 10min, refresh: never");
+    let rules = users(
+        &origin,
+        limits,
+        ", ttl: 10min, stale_while_revalidate: 1h, refresh: never",
+    );
     let cluster = in_process().nodes(1, 1).extra(rules).start().await?;
     let client = cluster.client(0);
     let cold: Vec<_> = (0..COLD).map(|n| format!("user/{n}")).collect();
@@ -104,7 +113,7 @@ async fn refresh_that_repeats_the_expiry_is_next_due_at_it() -> anyhow::Result<(
         Behaviour::Answer(answer.header("age", age.to_string()))
     };
     origin.respond(copy(0));
-    let rules = users(&origin, "", "");
+    let rules = users(&origin, "", ", refresh: on_access");
     let cluster = in_process().nodes(1, 1).extra(rules).start().await?;
     let client = cluster.client(0);
     stored(&client, "user/7").await?;

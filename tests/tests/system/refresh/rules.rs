@@ -75,7 +75,8 @@ async fn only_refresh_always_renews_unread_keys() -> anyhow::Result<()> {
 async fn refresh_never_waits_for_a_stale_read() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
     origin.respond(Behaviour::compute(|_, call| Answer::text(call.to_string())));
-    let cluster = cluster(users(&origin, "", ", ttl: 10min, refresh: never")).await?;
+    let policy = ", ttl: 10min, stale_while_revalidate: 1h, refresh: never";
+    let cluster = cluster(users(&origin, "", policy)).await?;
     let client = cluster.client(2);
     let first = stored(&client, "user/7").await?.answer;
     for _ in 0..3 {

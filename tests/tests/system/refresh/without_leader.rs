@@ -76,7 +76,7 @@ async fn answer(wire: &Wire, key: &str) -> anyhow::Result<v1::Answer> {
 /// Returns a token of a session that has seen writes which no node has.
 pub(super) fn ahead_of(token: &Bytes) -> anyhow::Result<Bytes> {
     let mut token = Token::decode(token).ok().flatten().context("no token")?;
-    token.see(0, 1_000_000);
+    token.see(0, 1 << 44);
     Ok(token.encode())
 }
 

@@ -103,9 +103,18 @@ async fn breaker_opened_by_one_leader_stops_the_others() -> anyhow::Result<()> {
     let (origin, gate) = (Origin::start().await?, Gate::closed());
     origin.respond(Behaviour::status(503));
     let cluster = start(&origin, "").await?;
-    let mut others = keys_of(&cluster, 0, KEYS_PER_SHARD).await?;
-    others.extend(keys_of(&cluster, 2, KEYS_PER_SHARD).await?);
     let client = cluster.client(0);
+    let mut others = Vec::new();
+    for shard in [0, 2] {
+        // Eight failures show a leader which keys the outage hits, but are too few to open the breaker.
+        let keys = keys_of(&cluster, shard, 8 + KEYS_PER_SHARD).await?;
+        join_all(keys[..8].iter().map(|key| client.get(key).into_future())).await;
+        others.extend_from_slice(&keys[8..]);
+    }
+    until_listed(&cluster, |upstream| {
+        upstream.breaker == BreakerState::Closed
+    })
+    .await?;
     let failing = keys_of(&cluster, 1, 30).await?;
     join_all(failing.iter().map(|key| client.get(key).into_future())).await;
     until_listed(&cluster, |upstream| {

@@ -139,11 +139,14 @@ async fn broken_key_does_not_prolong_an_outage() -> anyhow::Result<()> {
     ensure!(client.get(probe).await.is_err());
     until_breaker(&cluster, BreakerState::Open).await?;
 
-    // An open breaker also protects the upstream from explicit refreshes.
+    // An open breaker also protects the upstream from explicit refreshes, except for its one spot check.
     let calls = origin.calls();
-    ensure!(client.refresh("user/healthy").wait().await?.failed == 1);
-    ensure!(origin.calls() == calls);
+    for _ in 0..5 {
+        ensure!(client.refresh(probe).wait().await?.failed == 1);
+    }
+    ensure!(origin.calls() <= calls + 1);
 
+    let calls = origin.calls();
     cluster.advance(10 * MINUTE).await?;
     ensure!(client.get(probe).await.is_err());
     ensure!(origin.calls() > calls, "the broken key probes first");

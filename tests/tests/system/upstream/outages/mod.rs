@@ -76,6 +76,16 @@ async fn open_breaker_blocks_all_keys_until_recovery() -> anyhow::Result<()> {
         })
         .await?;
     until_breaker(&cluster, BreakerState::Open).await?;
+    // After that minute, each node learns again that any key fails. This also uses up the spot check.
+    let calls = origin.calls();
+    for n in 0..60 {
+        ensure!(clients[n % 3].get(format!("user/later{n}")).await.is_err());
+    }
+    ensure!(
+        origin.calls() <= calls + 9,
+        "{} calls",
+        origin.calls() - calls
+    );
 
     let calls = origin.calls();
     for client in &clients {
