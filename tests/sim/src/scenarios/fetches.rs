@@ -27,7 +27,7 @@ const LOCAL_READ_MAX: Duration = ms(10);
 pub(super) fn hot_key(setup: &mut Setup, world: World) -> Script {
     const INTERVAL: Duration = ms(1_600);
     const REFRESHES: usize = 10;
-    let origin = declare(setup, world, "users", 1, "ttl: 2s");
+    let origin = declare(setup, world, "users", 1, "ttl: 2s, refresh: on_access");
     script(world, async move {
         read_first(world, KEY).await?;
         let fetches = origin.fetches(KEY).len();

@@ -148,7 +148,7 @@ impl Api {
         api
     }
 
-    /// Returns an API without habits: two fast endpoints, and one that is slower than `hard_timeout`.
+    /// Returns an API without habits: two fast endpoints, one that is slower than `hard_timeout`, and tickets.
     pub(super) fn plain() -> Self {
         let lifetime = Duration::from_secs(2);
         let endpoint = |(name, latency_ms)| Endpoint {
@@ -169,8 +169,20 @@ impl Api {
             fate: Fate::Present,
         };
         let endpoints = [("users", 20), ("orders", 20), ("reviews", 6000)];
+        let tickets = Endpoint {
+            ids: 1,
+            cache_control: Some("no-cache"),
+            lifetime: Duration::ZERO,
+            validation: Validation::None,
+            issues_tickets: true,
+            ..endpoint(("tickets", 60))
+        };
         Self {
-            endpoints: endpoints.map(endpoint).into(),
+            endpoints: endpoints
+                .map(endpoint)
+                .into_iter()
+                .chain([tickets])
+                .collect(),
             credentials: &[],
             tenant_header: None,
             sends_vary: false,

@@ -224,7 +224,9 @@ impl Checker<'_> {
             let is_visible = fetch.role != Role::Failover
                 || is_handed_back
                 || sees_overlay && fetch.node == read.node;
-            (is_visible && fetch.response == response).then_some(Producer {
+            let is_delivered = fetch.response == response
+                || response == Response::NotFound && self.repeats_denial(fetch);
+            (is_visible && is_delivered).then_some(Producer {
                 start: fetch.start,
                 end,
                 revision: fetch.revision,
@@ -245,6 +247,21 @@ impl Checker<'_> {
             fetch: None,
         });
         fetches.chain(sets).collect()
+    }
+
+    /// Returns whether a fetch has failed while the upstream's last answer is "not found". Its readers get that
+    /// answer, in place of the denied value.
+    fn repeats_denial(&self, fetch: &Fetch) -> bool {
+        let mut earlier = self
+            .history
+            .fetches
+            .iter()
+            .rev()
+            .filter(|other| other.start < fetch.start);
+        let last = earlier.find(|other| other.response != Response::Failed);
+        fetch.response == Response::Failed
+            && self.profile.demotes_denied_values()
+            && last.is_some_and(|last| last.response == Response::NotFound)
     }
 
     /// P4: returns the latest write that the answer's producer must not predate.
