@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use holdfast_proto::{
-    peer::{Lifetime, Withdrawn, commit_fetch},
+    peer::{Withdrawn, commit_fetch},
     v1::FailureClass,
 };
 use holdfast_raft::Replica;
@@ -22,7 +22,7 @@ use crate::{
         denials::{DenialVerdict, is_denial_status},
         failover::NO_TERM,
     },
-    upstream::http::reverse::{is_copy, judged_status, withdraws},
+    upstream::http::reverse::{judged_status, withdraws},
 };
 
 /// A larger denial is not kept in memory until it is confirmed. It then only deletes the stored response.
@@ -52,20 +52,10 @@ impl Call<'_> {
         claim.fills.as_newest(self.position, || ())?;
         let attempt = self.attempt(calls.fill_term(&replica));
         let is_small = |bytes| exchange.unread.is_none() && bytes <= REMOVAL_BYTES_MAX;
-        let mut removal = match self.prepare(exchange) {
+        let removal = match self.prepare(exchange) {
             Some(denial) if is_small(denial.bytes()) => attempt.result(&denial, Duration::ZERO).0,
             _ => commit_fetch::Result::Withdrawn(Withdrawn::default()),
         };
-        // No fence protects its late commit from a write in between, so it may only serve an outage.
-        if let commit_fetch::Result::Fetched(denial) = &mut removal
-            && let Some(lifetime) = &mut denial.lifetime
-            && !is_copy(&denial.content_type)
-        {
-            *lifetime = Lifetime {
-                stale_if_error_ms: lifetime.stale_if_error_ms,
-                ..Lifetime::default()
-            };
-        }
         let status = exchange.response.status.as_u16().into();
         let verdict = attempt
             .doubt(&calls.flights, &live.view, status, removal)

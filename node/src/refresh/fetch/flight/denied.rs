@@ -28,7 +28,7 @@ use crate::{
         denials::{Denial, DenialVerdict, is_denial_status},
         failover::NO_TERM,
     },
-    upstream::{CacheDirectives, FetchFailed},
+    upstream::{CacheDirectives, FetchFailed, http::reverse::is_copy},
 };
 
 /// How often unconfirmed denials are checked for their end, and failed removals are repeated.
@@ -246,9 +246,22 @@ impl Flights {
         if stored.is_some_and(|view| view.version() == denial.version && is_demoted(&view)) {
             let mut removal = denial.removal;
             let waited_ms = millis(self.node.clock.monotonic().saturating_sub(denial.at));
+            // The record may have returned since the denial, so this late answer may only serve an outage.
+            let expire = |took_ms: &mut u64, lifetime: &mut Option<peer::Lifetime>| {
+                *took_ms += waited_ms;
+                *lifetime = lifetime.map(|lifetime| peer::Lifetime {
+                    stale_if_error_ms: lifetime.stale_if_error_ms,
+                    ..peer::Lifetime::default()
+                });
+            };
             match &mut removal {
-                commit_fetch::Result::NotFound(answer) => answer.took_ms += waited_ms,
-                commit_fetch::Result::Fetched(answer) => answer.took_ms += waited_ms,
+                commit_fetch::Result::NotFound(answer) => {
+                    expire(&mut answer.took_ms, &mut answer.lifetime);
+                }
+                // A copy is never served otherwise.
+                commit_fetch::Result::Fetched(answer) if !is_copy(&answer.content_type) => {
+                    expire(&mut answer.took_ms, &mut answer.lifetime);
+                }
                 _ => {}
             }
             let op = Op::CommitFetch(CommitFetch {
