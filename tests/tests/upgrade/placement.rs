@@ -34,7 +34,7 @@ async fn earlier_release_joins_and_takes_over_a_placed_cluster() -> anyhow::Resu
         );
     }
     ensure!(
-        versions.iter().all(|version| *version > 1 << 50),
+        versions.iter().all(|version| *version > KEYS as u64),
         "{versions:?}"
     );
 

@@ -49,6 +49,9 @@ pub trait Host {
     /// Decides whether the node refuses the Raft messages of shard 0, so that its map falls behind.
     fn refuses_first_shard(&self) -> bool;
 
+    /// Decides whether the node founds a cluster as 0.1.4 does, with a log that new replicas replay from its start.
+    fn founds_at_zero(&self) -> bool;
+
     /// Counts a peer's call.
     fn count_call(&self, method: &'static str);
 }

@@ -176,6 +176,13 @@ impl Bootstrap {
 
     fn propose(&self, members: Vec<Member>, met: &[DiscoveredNode]) -> io::Result<bool> {
         let epoch = epoch::at(self.local.clock().wall_ms());
+        let first_revision = rules::first_revision(met, epoch::founding_revision(epoch));
+        #[cfg(holdfast_sim)]
+        let first_revision = if crate::runtime::sim::host().founds_at_zero() {
+            0
+        } else {
+            first_revision
+        };
         let slot_rule = self.local.configured_slot_rule();
         let formation = Formation {
             cluster_id: random_cluster_id(),
@@ -183,7 +190,7 @@ impl Bootstrap {
             shards: self.local.options().shards,
             placement: *self.local.configured_placement().lock(),
             epoch,
-            first_revision: rules::first_revision(met, epoch::founding_revision(epoch)),
+            first_revision,
             hash_tags: slot_rule.uses_hash_tags(),
             redis_slots: slot_rule == SlotRule::Redis,
         };

@@ -19,6 +19,9 @@ impl World {
         if self.plan().small_buffers {
             (0..self.plan().node_count()).for_each(|node| self.machine(node).shrink_buffers());
         }
+        if self.plan().founds_at_zero {
+            (0..self.plan().node_count()).for_each(|node| self.machine(node).found_at_zero());
+        }
         for (node, &offset_ms) in self.plan().clock_offsets.iter().enumerate() {
             self.set_clock(node, offset_ms);
         }

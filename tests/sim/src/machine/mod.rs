@@ -55,6 +55,7 @@ struct Hardware {
     clock: RefCell<Option<Clock>>,
     lost_power: Cell<bool>,
     has_small_buffers: Cell<bool>,
+    founds_at_zero: Cell<bool>,
     refuses_first_shard: Cell<bool>,
     /// The peers' calls, by method.
     calls: RefCell<BTreeMap<&'static str, usize>>,
@@ -72,6 +73,7 @@ impl Machine {
             clock: RefCell::default(),
             lost_power: Cell::new(false),
             has_small_buffers: Cell::new(false),
+            founds_at_zero: Cell::new(false),
             refuses_first_shard: Cell::new(false),
             calls: RefCell::default(),
             publish_hooks: RefCell::default(),
@@ -137,6 +139,10 @@ impl Machine {
     /// Makes later nodes drain their write-behind buffers and read their logs from disk often.
     pub(crate) fn shrink_buffers(&self) {
         self.0.has_small_buffers.set(true);
+    }
+
+    pub(crate) fn found_at_zero(&self) {
+        self.0.founds_at_zero.set(true);
     }
 
     pub(crate) fn set_refuses_first_shard(&self, refuses: bool) {
@@ -209,6 +215,10 @@ impl Host for Hardware {
 
     fn refuses_first_shard(&self) -> bool {
         self.refuses_first_shard.get()
+    }
+
+    fn founds_at_zero(&self) -> bool {
+        self.founds_at_zero.get()
     }
 
     fn count_call(&self, method: &'static str) {

@@ -52,6 +52,7 @@ pub(super) fn former_sole_voter(setup: &mut Setup, world: World) -> Script {
     place(setup, 4, 1);
     // The leader then reads each message from its disk, which spreads them over time.
     setup.plan.small_buffers = true;
+    setup.plan.founds_at_zero = true;
     script(world, async move {
         pause_planner(world, true).await?;
         move_to(world, &[emptied]).await?;

@@ -35,6 +35,8 @@ pub(crate) struct Plan {
     pub(crate) memory_bytes: Option<u64>,
     /// Shrinks the write-behind buffers and the log's tail in memory.
     pub(crate) small_buffers: bool,
+    /// The cluster begins as those of 0.1.4 do, so a new replica may replay the whole log.
+    pub(crate) founds_at_zero: bool,
     /// One way, within a region.
     pub(crate) latency: Duration,
     /// One way, between regions.
@@ -87,6 +89,7 @@ impl Plan {
             log_keep_entries: 100_000,
             memory_bytes: None,
             small_buffers: false,
+            founds_at_zero: false,
             latency: ms(1),
             region_latency: ms(1),
             jitter: Duration::ZERO,
@@ -158,6 +161,7 @@ impl Plan {
             },
             memory_bytes: world.pick(&[None, None, Some(4 << 10), Some(64 << 10)]),
             small_buffers: world.chance(0.5),
+            founds_at_zero: world.chance(0.5),
             latency: ms(world.pick(&[0, 1, 1, 2, 5])),
             region_latency: world.millis(10..40),
             jitter: ms(world.pick(&[0, 1, 3, 10])),
