@@ -63,9 +63,7 @@ fn uses_memory_limit(engine: Engine) -> bool {
 /// the budgets that only RocksDB uses.
 fn memory_pool(config: &Config) -> u64 {
     let budget = if config.memory.max_bytes.is_some() {
-        let limit = config
-            .memory.limit
-            .unwrap_or_else(resources::memory_bytes);
+        let limit = config.memory.limit.unwrap_or_else(resources::memory_bytes);
         MemoryBudget::from_limit(usize::try_from(limit).unwrap_or(usize::MAX))
     } else {
         memory_budget(config)

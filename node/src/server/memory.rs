@@ -38,9 +38,7 @@ pub(crate) fn resident_target(config: &Config) -> usize {
 pub(crate) fn listener_limits(config: &Config) -> Limits {
     let mut limits = config.limits;
     if !config.sets_max_connections {
-        let limit = config
-            .memory.limit
-            .unwrap_or_else(resources::memory_bytes);
+        let limit = config.memory.limit.unwrap_or_else(resources::memory_bytes);
         limits.max_connections = default_connections(size(limit), memory_budget(config).values);
     }
     limits

@@ -39,11 +39,6 @@ impl Secret {
     pub fn expose_password(&self) -> &str {
         &self.password
     }
-
-    /// Returns whether its file has spaces around it, which only a password keeps.
-    pub fn is_padded(&self) -> bool {
-        self.token.len() != self.password.len()
-    }
 }
 
 impl fmt::Debug for Secret {

@@ -201,7 +201,10 @@ pub(super) fn add_default_policy(
         retry_base: Some(defaults.retry_base()),
         ..defaults.clone()
     };
-    policies.insert(position, (policy, Place::Default("proxies"), OwnLifetimes::default()));
+    policies.insert(
+        position,
+        (policy, Place::Default("proxies"), OwnLifetimes::default()),
+    );
 }
 
 /// Returns whether a policy's pattern may match keys of a proxy.

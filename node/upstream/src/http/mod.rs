@@ -240,11 +240,6 @@ impl Http {
         ready.map_err(|_| failure(FailureClass::Timeout, cause))?
     }
 
-    /// Returns whether a fetch that fails may succeed at another URL.
-    pub fn has_alternative_urls(&self) -> bool {
-        self.spec.endpoints.len() > 1
-    }
-
     /// Returns the positions of the URLs, those that failed recently last.
     fn endpoints(&self) -> SmallVec<[usize; 2]> {
         self.endpoints_from(None)

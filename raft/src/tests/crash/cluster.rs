@@ -62,9 +62,11 @@ impl Cluster {
     }
 
     pub(super) fn stores(&self, node: usize) -> Checked<Stores> {
-        let mut budget = MemoryBudget::default();
-        budget.write_buffers = 512 << 10;
-        budget.write_behind = 64 << 10;
+        let budget = MemoryBudget {
+            write_buffers: 512 << 10,
+            write_behind: 64 << 10,
+            ..MemoryBudget::default()
+        };
         let data_dir = self.data_dir(node);
         Ok(Stores::open_within(
             Engine::Rocksdb,

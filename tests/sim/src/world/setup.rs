@@ -100,9 +100,7 @@ impl Setup {
         let mut config = machine.config(&nest(settings.collect()), &Vec::from_iter(sources))?;
         if let Some(bytes) = self.plan.memory_bytes {
             config.memory.max_bytes = Some(bytes);
-            config.memory.limit = Some(
-                bytes + holdfast_raft::MemoryBudget::OVERHEAD_MIN as u64,
-            );
+            config.memory.limit = Some(bytes + holdfast_raft::MemoryBudget::OVERHEAD_MIN as u64);
         }
         Ok(config)
     }
