@@ -351,6 +351,8 @@ impl Watch {
         if matches!(self.params.target, Target::Many(_))
             && router.data_routes()?.len() < router.routes().len()
             && let Some(first) = router.first_replica()
+            // An empty replica does not know the shard's first revision yet.
+            && first.applied().index > 0
         {
             token.see(first.shard(), first.applied().revision);
         }
