@@ -51,7 +51,7 @@ impl Suite {
             let name = solo.registration.name;
             let workload = Some(name.to_owned());
             let suite = Self { workload, ..*self };
-            let mut totals = suite.run_all(suite.cases(0..solo.fixed_seeds), run_child, go_on);
+            let mut totals = suite.run_all(suite.cases(solo.fixed_seeds.clone()), run_child, go_on);
             totals.count_scenarios_of(&first);
             if !totals.conclude(Coverage::Reach) {
                 failed_sets.push(name);

@@ -75,8 +75,11 @@ impl Checker<'_> {
             return Ok(());
         }
         let ttl_ms = answer.ttl_ms.ok_or("the value never becomes stale")?;
-        let is_demoted =
-            answer.state() == State::StaleOnError && self.is_denied_before(read, producer);
+        let is_deletion = answer.state() == State::Negative && self.had_value_before(producer);
+        // A deletion that no second fetch has confirmed is committed late, and only for outages.
+        let is_late_deletion = is_deletion && self.profile.demotes_denied_values() && ttl_ms <= 0;
+        let is_demoted = is_late_deletion
+            || answer.state() == State::StaleOnError && self.is_denied_before(read, producer);
         if is_handed_back || is_demoted {
             // It is stale from that commit on, which may be ahead of a follower's time.
             if Duration::from_millis(ttl_ms.max(0).unsigned_abs()) > tolerance.clock {
@@ -98,6 +101,7 @@ impl Checker<'_> {
         self.check_lifetime(read, answer.age_ms.saturating_add_signed(ttl_ms), producer)?;
 
         let (while_revalidate, if_error) = match answer.state() {
+            State::Negative if is_deletion => (self.profile.ttl, self.profile.stale_if_error),
             State::Negative => (self.profile.ttl, Duration::ZERO),
             _ => (
                 self.profile.stale_while_revalidate,
@@ -136,6 +140,17 @@ impl Checker<'_> {
                     .is_some_and(|end| (producer.start..=read.end).contains(&end))
         };
         self.profile.demotes_denied_values() && self.history.fetches.iter().any(denies)
+    }
+
+    /// Returns whether a "not found" may have replaced a value.
+    fn had_value_before(&self, producer: Producer<'_>) -> bool {
+        let fetched = |fetch: &Fetch| {
+            matches!(fetch.response, Response::Value(_)) && fetch.start <= producer.end
+        };
+        let mut writes = self.history.writes.iter();
+        self.history.fetches.iter().any(fetched)
+            || writes
+                .any(|write| matches!(write.change, Change::Set(..)) && write.start <= producer.end)
     }
 
     /// After a slow fetch or commit, a value stays fresh until it may be refreshed.
