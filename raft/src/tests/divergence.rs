@@ -216,6 +216,13 @@ async fn idle_shard_repairs_a_diverged_follower() {
     let (nodes, leader) = formed(3).await;
     let replicas: Vec<_> = nodes.iter().map(Node::replica).collect();
     let sum = |node: usize| replicas[node].state().applied_record().hash_sum;
+    // Hashes are taken when log time enters another period, so it must have begun.
+    let has_time = || {
+        replicas
+            .iter()
+            .all(|replica| replica.applied().log_time > 0)
+    };
+    until("the first tick", has_time).await;
     let odd = (leader + 1) % 3;
     replicas[odd].state().spoil(42);
     assert_ne!(sum(odd), sum(leader));

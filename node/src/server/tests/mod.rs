@@ -171,7 +171,10 @@ async fn a_node_alone_takes_writes_and_answers_reads() {
         r#"holdfast_requests_total{method="Get",state="FRESH",code="OK"} 1"#,
         r#"holdfast_requests_total{method="Set",state="",code="OK"} 1"#,
         r#"holdfast_is_leader{shard="0"} 1"#,
-        r#"holdfast_applied_revision{shard="0"} 1"#,
+        &format!(
+            r#"holdfast_applied_revision{{shard="0"}} {}"#,
+            answer.version
+        ),
         "holdfast_insecure 0",
     ] {
         assert!(metrics.contains(line), "{line} is not in\n{metrics}");
