@@ -81,6 +81,8 @@ def test_refresh_is_signed_again(start_aws, own_api):
     own_api.routes["/b/a"] = verifying((200, {"Cache-Control": "max-age=1"}, b"old"))
     headers = signed(port, "GET", "/b/a")
     assert call(port, "/b/a", **headers).body == b"old"
+    # A signature's date has whole seconds, and a refresh comes before the response expires.
+    until(lambda: signed(port, "GET", "/b/a")["x-amz-date"] > headers["x-amz-date"])
     own_api.routes["/b/a"] = verifying((200, FRESH, b"new"))
     until(lambda: call(port, "/b/a", **headers).body == b"new")
     assert own_api.seen("/b/a")[-1].headers["X-Amz-Date"] > headers["x-amz-date"]
