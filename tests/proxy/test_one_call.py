@@ -408,7 +408,8 @@ def test_later_of_two_calls_that_a_write_overtakes_is_kept_as_stale(start, own_a
         released = threading.Event()
         stack.callback(released.set)
         own_api.routes["/stock"] = lambda _, released=released, response=response: released.wait() and response
-        reads.append((released, pool.submit(call, port, "/stock"), response[2]))
+        # Otherwise the second read joins the first one's call, if that began less than a fetch's duration ago.
+        reads.append((released, pool.submit(call, port, "/stock", Cache_Control="no-cache"), response[2]))
         until(lambda: len(own_api.seen("/stock")) == 1 + len(reads))
     own_api.routes["/stock"] = (200, {}, b"written")
     assert call(port, "/stock?reserve=1", "POST", b"1").status == 200
