@@ -37,7 +37,7 @@ def send(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Send]:
     directory = tmp_path_factory.mktemp("train")
     build, credentials = holdfast.Build("Holdfast", Path(holdfast.under_test()).parent), Credentials.create(directory)
     with web.Site().in_thread() as origin:
-        config = api_config(origin.port, 2, "public") | credentials.config()
+        config = api_config(origin.port, "public") | credentials.config()
         with holdfast.running(directory, build, config, nodes=1) as cluster:
 
             def send_each(protocol: Protocol, exchanges: Sequence[Exchange]) -> None:
