@@ -1,5 +1,7 @@
 //! The earlier release serves a cluster that today's founded, whose revisions begin at the clock.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use holdfast_client::Consistency;
 use holdfast_proto::SlotRule;
@@ -9,6 +11,9 @@ use super::{TODAY, earlier, replace, setup};
 
 const SHARDS: u32 = 4;
 const KEYS: usize = 20;
+
+/// The cluster moves replicas only once its members have been the same for this long.
+const BALANCE_DELAY: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn earlier_release_joins_and_takes_over_a_placed_cluster() -> anyhow::Result<()> {
@@ -42,6 +47,9 @@ async fn earlier_release_joins_and_takes_over_a_placed_cluster() -> anyhow::Resu
     cluster.use_programs(earlier()?);
     cluster.start_node(joining).await?;
     cluster.ready(joining).await?;
+    let members = cluster.client(0);
+    members.cluster().promote(cluster.name(joining)).await?;
+    tokio::time::sleep(BALANCE_DELAY).await;
     until("a shard with keys has moved to the new node", async || {
         let shards = cluster
             .client(0)
