@@ -111,9 +111,9 @@ class Cached(Generic[P, R]):
         return method
 
     async def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done:
-        """The result for these arguments is stale now. If there is one it is made anew, in the background. Callers wait
-        for that, unless a `stale_while_revalidate` is set. In a transaction, call this after its commit: what is made
-        before that is made of the old data.
+        """Marks the result for these arguments as stale, and recomputes it in the background if it exists. Callers wait
+        for the new result, unless `stale_while_revalidate` is set. In a transaction, call this after the commit, or the
+        new result may be computed from the old data.
         """
         load = self._load(args, kwargs)
         await load.await_lease_request()
