@@ -88,12 +88,12 @@ def test_only_callers_that_accept_gzip_get_it(api, port):
 
 
 def test_revalidation_updates_the_headers(api, port):
-    api.routes["/v1/counted"] = (200, FRESH | {"ETag": '"e"', "X-Left": "9", "X-Kept": "1"}, b"body")
-    stored(port, "/counted")
-    api.routes["/v1/counted"] = (304, {"X-Left": "8"}, b"")
-    response = call(port, "/counted", Cache_Control="no-cache")
+    api.routes["/v1/revalidated"] = (200, FRESH | {"ETag": '"e"', "X-Left": "9", "X-Kept": "1"}, b"body")
+    stored(port, "/revalidated")
+    api.routes["/v1/revalidated"] = (304, {"X-Left": "8"}, b"")
+    response = call(port, "/revalidated", Cache_Control="no-cache")
     assert (response.body, response.headers["X-Left"], response.headers["X-Kept"]) == (b"body", "8", "1")
-    assert api.seen("/v1/counted")[-1].headers["If-None-Match"] == '"e"'
+    assert api.seen("/v1/revalidated")[-1].headers["If-None-Match"] == '"e"'
 
 
 @pytest.mark.parametrize("headers", [{}, {"Cookie": "a"}])
