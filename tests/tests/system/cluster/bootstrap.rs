@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use anyhow::Context as _;
 use holdfast_proto::{
     feature_level,
     v1::{StatusRequest, StatusResponse, cluster_service_client::ClusterServiceClient},
@@ -333,12 +334,16 @@ async fn peer_of_another_cluster_is_rejected() -> anyhow::Result<()> {
         config = config.replace(&old.to_string(), &new.to_string());
     }
     std::fs::write(strangers.config_file(0), config)?;
+    // A member's `Hello` would invite the stranger while it is still empty.
+    (0..2).try_for_each(|node| cluster.pause(node))?;
     strangers.start_node(0).await?;
     cluster
         .until("the stranger is ready", async || {
             matches!(http_get(place.admin, "/readyz").await, Ok((200, _)))
         })
-        .await?;
+        .await
+        .with_context(|| strangers.log_of(0))?;
+    (0..2).try_for_each(|node| cluster.resume(node))?;
 
     cluster
         .until("both sides say so", async || {
