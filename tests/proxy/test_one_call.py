@@ -400,7 +400,8 @@ def test_read_after_a_write_does_not_wait_for_an_earlier_call(api, port, stack):
 def test_later_of_two_calls_that_a_write_overtakes_is_kept_as_stale(start, own_api, stack, earlier):
     [node] = start({"url": own_api.url})
     port = node.proxy_port
-    own_api.routes["/stock"] = (200, {"Cache-Control": "no-cache"}, b"first")
+    # However long this call takes, no later read has a reason to join another's.
+    own_api.routes["/stock"] = after(0.5, (200, {"Cache-Control": "no-cache"}, b"first"))
     assert stored(port, "/stock").body == b"first"
     pool = stack.enter_context(ThreadPoolExecutor(2))
     reads = []
@@ -408,8 +409,7 @@ def test_later_of_two_calls_that_a_write_overtakes_is_kept_as_stale(start, own_a
         released = threading.Event()
         stack.callback(released.set)
         own_api.routes["/stock"] = lambda _, released=released, response=response: released.wait() and response
-        # Otherwise the second read joins the first one's call, if that began less than a fetch's duration ago.
-        reads.append((released, pool.submit(call, port, "/stock", Cache_Control="no-cache"), response[2]))
+        reads.append((released, pool.submit(call, port, "/stock"), response[2]))
         until(lambda: len(own_api.seen("/stock")) == 1 + len(reads))
     own_api.routes["/stock"] = (200, {}, b"written")
     assert call(port, "/stock?reserve=1", "POST", b"1").status == 200

@@ -61,7 +61,7 @@ pub(super) struct WaitTerms {
     pub(super) falls_back: bool,
     /// How long the read waits for the origin, before it takes that response.
     pub(super) patience: Option<Duration>,
-    /// What that would be if no request had timed out.
+    /// How long it would wait if no request had timed out.
     wait_limit: Duration,
     /// How long it waits for the call to start, before it takes that response.
     pub(super) queue_patience: Option<Duration>,
@@ -300,7 +300,7 @@ impl OriginCalls {
             Some(wait) if is_routine => Some(wait.min(BRIEF_WAIT)),
             patience => patience,
         };
-        let reusable_for = live.map_or(Duration::MAX, |stored| reuse_window(&stored.view));
+        let reusable_for = live.map_or(Duration::MAX, reuse_window);
         ControlFlow::Continue(WaitTerms {
             falls_back,
             patience,
@@ -443,7 +443,12 @@ fn usual_wait(view: &View) -> Duration {
 }
 
 /// Predicts for how long the key's next response may be reused.
-fn reuse_window(view: &View) -> Duration {
+fn reuse_window(stored: &Stored) -> Duration {
+    let view = &stored.view;
+    // Its timeline still spans the duration of its call.
+    if stored.is_unreusable() {
+        return Duration::ZERO;
+    }
     // An invalidation has cut the timeline short.
     if view.is_invalidated() && view.timeline().fresh_until > view.timeline().fetched_at {
         return Duration::MAX;
