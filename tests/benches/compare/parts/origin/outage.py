@@ -60,7 +60,7 @@ def run(settings: Settings, report: Comparison) -> None:
     report.section(
         "Recovery after outages",
         f"Stale reads in the {PHASE_SECONDS} s after each outage, and in brackets the time until the first origin "
-        "call. Holdfast calls only\nonce its breaker's open period ends, so one recovery alone is a matter of chance.",
+        "call.",
         ["Cache", *(f"After {outage}" for outage in recoveries), "Mean"],
         [[name, *recovery_cells([phase.counts[name] for phase in recoveries.values()])] for name in recovery.counts],
     )
