@@ -5,8 +5,7 @@ use prost_types::Timestamp;
 use crate::v1::{BreakerState, FailureClass, LastError, Upstream, UpstreamAtNode, UpstreamState};
 
 impl Upstream {
-    /// Computes `state` from the other fields. Nodes call this to set it, and clients when an older
-    /// node left it unset.
+    /// Computes `state` from the other fields.
     pub fn derive_state(&self) -> UpstreamState {
         match self.breaker() {
             _ if self.paused => UpstreamState::Paused,

@@ -3578,7 +3578,7 @@ type InspectResponse struct {
 	TombstoneRevision *uint64 `protobuf:"varint,9,opt,name=tombstone_revision,json=tombstoneRevision,proto3,oneof" json:"tombstone_revision,omitempty"`
 	// Unset if no policy with an upstream matches.
 	Policy *MatchedPolicy `protobuf:"bytes,10,opt,name=policy,proto3" json:"policy,omitempty"`
-	// Unset if the key has no upstream. Older nodes do not send it.
+	// Unset if the key has no upstream.
 	Forecast      *RefreshForecast `protobuf:"bytes,11,opt,name=forecast,proto3" json:"forecast,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -354,7 +354,7 @@ type StatusResponse struct {
 	Removed []string `protobuf:"bytes,8,rep,name=removed,proto3" json:"removed,omitempty"`
 	// Unset unless placement was enabled.
 	Placement *PlacementStatus `protobuf:"bytes,9,opt,name=placement,proto3" json:"placement,omitempty"`
-	// The cluster's feature level. A release below it cannot join, or open the cluster's data. 0 before release 0.1.3.
+	// The cluster's feature level. A release below it cannot join, or open the cluster's data.
 	FeatureLevel  uint32 `protobuf:"varint,10,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -668,7 +668,7 @@ type NodeStatus struct {
 	StoredBytes uint64 `protobuf:"varint,27,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
 	// With placement: the logical bytes that the node can hold before eviction must start. 0 if unknown.
 	CapacityBytes uint64 `protobuf:"varint,28,opt,name=capacity_bytes,json=capacityBytes,proto3" json:"capacity_bytes,omitempty"`
-	// The `problems` in the same order, with fields for programs. Empty before release 0.1.3.
+	// The `problems` in the same order, with fields for programs.
 	ProblemDetails []*NodeProblem `protobuf:"bytes,29,rep,name=problem_details,json=problemDetails,proto3" json:"problem_details,omitempty"`
 	// The highest feature level of the node's release. 0 if unknown.
 	SupportedFeatureLevel uint32 `protobuf:"varint,30,opt,name=supported_feature_level,json=supportedFeatureLevel,proto3" json:"supported_feature_level,omitempty"`

@@ -28,7 +28,7 @@ const (
 type UpstreamState int32
 
 const (
-	// Sent by older nodes.
+	// Never sent.
 	UpstreamState_UPSTREAM_STATE_UNSPECIFIED UpstreamState = 0
 	// Neither the last call nor any call in the last 10 seconds failed.
 	UpstreamState_UPSTREAM_STATE_OK UpstreamState = 1
@@ -242,9 +242,9 @@ type Upstream struct {
 	Nodes []*UpstreamAtNode `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	// Summarises the other fields. An upstream can fail while its breaker is closed.
 	State UpstreamState `protobuf:"varint,7,opt,name=state,proto3,enum=holdfast.v1.UpstreamState" json:"state,omitempty"`
-	// The HTTP proxies in front of the upstream, sorted by name. Older nodes do not send them.
+	// The HTTP proxies in front of the upstream, sorted by name.
 	Proxies []*ProxyProtection `protobuf:"bytes,8,rep,name=proxies,proto3" json:"proxies,omitempty"`
-	// Older nodes do not send it.
+	// The upstream's recent reads and calls.
 	Usage *UpstreamUsage `protobuf:"bytes,9,opt,name=usage,proto3" json:"usage,omitempty"`
 	// Up to 10 of the most read keys, the hottest first. Omits those that the caller may not read, and those under
 	// `redact_keys`.
@@ -367,7 +367,7 @@ type UpstreamUsage struct {
 	CallsSaved int64 `protobuf:"varint,4,opt,name=calls_saved,json=callsSaved,proto3" json:"calls_saved,omitempty"`
 	// The fetched values that came due again without a read.
 	RefreshesUnused uint64 `protobuf:"varint,5,opt,name=refreshes_unused,json=refreshesUnused,proto3" json:"refreshes_unused,omitempty"`
-	// The members that are left out, because they did not respond, run an older release or lack the upstream.
+	// The members that are left out, because they did not respond or lack the upstream.
 	NodesMissing  uint32 `protobuf:"varint,6,opt,name=nodes_missing,json=nodesMissing,proto3" json:"nodes_missing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -358,8 +358,8 @@ impl ClusterStatus {
 
 impl NodeStatus {
     pub(crate) fn has_problem(&self, kind: v1::ProblemKind) -> bool {
-        let mut texts = self.problems.iter();
-        texts.any(|text| v1::NodeProblem::find(text, &self.problem_details).kind() == kind)
+        let mut problems = self.problem_details.iter();
+        problems.any(|problem| problem.kind() == kind)
     }
 }
 

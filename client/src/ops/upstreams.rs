@@ -310,12 +310,8 @@ impl<'a> Upstreams<'a> {
 
 impl From<v1::Upstream> for Upstream {
     fn from(upstream: v1::Upstream) -> Self {
-        let state = match upstream.state() {
-            v1::UpstreamState::Unspecified => upstream.derive_state(),
-            state => state,
-        };
         Self {
-            state: match state {
+            state: match upstream.state() {
                 v1::UpstreamState::Ok => UpstreamState::Ok,
                 v1::UpstreamState::Degraded => UpstreamState::Degraded,
                 v1::UpstreamState::Failing => UpstreamState::Failing,

@@ -124,6 +124,7 @@ pub(crate) fn upstream(name: &str) -> v1::Upstream {
         name: name.to_owned(),
         kind: "http".to_owned(),
         breaker: v1::BreakerState::Closed.into(),
+        state: v1::UpstreamState::Ok.into(),
         nodes: vec![v1::UpstreamAtNode {
             upstream: name.to_owned(),
             node: "a".to_owned(),

@@ -42,7 +42,7 @@ pub(crate) struct Denial {
     pub(crate) removal: commit_fetch::Result,
 }
 
-/// What a denial means for the stored value.
+/// The effect of a denial on the stored value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DenialVerdict {
     /// The caller removes the value.

@@ -9,7 +9,7 @@ mod problem;
 #[cfg(test)]
 mod tests;
 
-use std::{borrow::Cow, cmp::Reverse, collections::HashSet, time::Duration};
+use std::{cmp::Reverse, collections::HashSet, time::Duration};
 
 use self::advice::{DEFAULT_ADVICE, LAG_ADVICE, advice};
 pub use self::{condition::Condition, feature_level::feature_level_note};
@@ -18,16 +18,12 @@ use crate::v1::{
     ShardStatus, StatusResponse, Upstream,
 };
 
-/// The start of the problem that a node reports after a recovered cluster has replaced its own.
-pub const SUPERSEDED: &str = "superseded by epoch ";
 /// Listed among the problems of a node in failover mode. It does not make the node unhealthy.
 pub const IN_FAILOVER: &str = "it is in failover mode, and serves reads without a leader";
 /// Listed among the problems of a new member whose first copy advances. Its lag is then no finding.
-#[doc(hidden)]
 pub const JOINING: &str = "it is joining, and still copies the cluster's data";
 /// Listed among the problems of a node on the memory engine, while it is unhealthy or a shard has no
 /// leader. It is no finding, but selects the advice.
-#[doc(hidden)]
 pub const IN_MEMORY: &str = "it uses the memory engine, so a restart empties it";
 /// The default number of log entries that a node may lag without a warning.
 pub const LAG_MAX: u64 = 1_000;
@@ -223,8 +219,8 @@ fn awaits_voter(status: &StatusResponse) -> bool {
     nodes.any(|node| node.has_problem(ProblemKind::Joining) && !node.learner_only)
 }
 
-fn superseded(node: &NodeStatus) -> Option<Cow<'_, NodeProblem>> {
-    let mut problems = node.detailed_problems();
+fn superseded(node: &NodeStatus) -> Option<&NodeProblem> {
+    let mut problems = node.problem_details.iter();
     problems.find(|problem| problem.kind() == ProblemKind::Superseded)
 }
 
@@ -291,7 +287,7 @@ fn effect(node: &NodeStatus) -> Effect {
     if !node.healthy && node.version.is_empty() {
         return Effect::NotVoting;
     }
-    let effects = node.detailed_problems().map(|problem| problem.effect());
+    let effects = node.problem_details.iter().map(NodeProblem::effect);
     effects.fold(Effect::Serving, Effect::max)
 }
 
@@ -325,7 +321,7 @@ fn non_member_finding(status: &StatusResponse) -> Detected {
         Some(problem) => found(
             Condition::NoLeader,
             format!("node {}: {}", node.name, problem.text),
-            advice(&problem, node, true),
+            advice(problem, node, true),
         ),
         None => found(
             Condition::NoLeader,
@@ -378,10 +374,7 @@ fn suspended_voters<'s>(status: &'s StatusResponse, shard: &ShardStatus) -> Vec<
     let nodes = status.nodes.iter();
     nodes
         .filter(|node| shard.voters.contains(&node.name))
-        .filter(|node| {
-            node.detailed_problems()
-                .any(|problem| problem.is_suspension())
-        })
+        .filter(|node| node.problem_details.iter().any(NodeProblem::is_suspension))
         .map(|node| node.name.as_str())
         .collect()
 }
@@ -433,7 +426,7 @@ fn lost_shard_advice(shard: &ShardStatus, reachable: usize) -> String {
 /// voter's own finding is a warning.
 fn risk_finding(status: &StatusResponse) -> Option<Detected> {
     let is_long_down = |voter: &String| {
-        let mut problems = status.nodes.iter().flat_map(NodeStatus::detailed_problems);
+        let mut problems = status.nodes.iter().flat_map(|node| &node.problem_details);
         problems.any(|problem| {
             problem.known_condition() == Condition::QuorumAtRisk && problem.subject == *voter
         })
@@ -539,9 +532,9 @@ fn node_findings(
         _ => found(condition, format!("{role} {name}: {text}"), advice),
     };
     let is_joining = node.has_problem(ProblemKind::Joining);
-    let of_problem = |problem: Cow<'_, NodeProblem>| {
+    let of_problem = |problem: &NodeProblem| {
         let reported = problem.known_condition();
-        let advice = advice(&problem, node, has_leaders);
+        let advice = advice(problem, node, has_leaders);
         let (condition, mut finding) = of_node(reported, problem.description(), &advice);
         if condition == reported {
             finding.severity = problem.finding_severity();
@@ -549,7 +542,8 @@ fn node_findings(
         (condition, finding)
     };
     let mut findings: Vec<Detected> = node
-        .detailed_problems()
+        .problem_details
+        .iter()
         .filter(|problem| problem.finding_severity() > Severity::Ok)
         // This concerns another node, and `risk_finding` checks that it still holds.
         .filter(|problem| problem.known_condition() != Condition::QuorumAtRisk)

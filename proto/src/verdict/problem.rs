@@ -1,6 +1,6 @@
 //! Describes a node's problems by fields, so that no verdict depends on their wording.
 
-use std::{borrow::Cow, fmt::Display};
+use std::fmt::Display;
 
 use super::{Condition, Severity};
 use crate::v1::{
@@ -40,7 +40,6 @@ impl NodeProblem {
 
     /// Creates the problem of a running node that refuses peer traffic, because its file system is
     /// full or else its disk hangs.
-    #[doc(hidden)]
     pub fn suspension(is_disk_full: bool) -> Self {
         let problem = if is_disk_full {
             let text = "its disk is full, and it refuses peer traffic until space is freed";
@@ -56,7 +55,6 @@ impl NodeProblem {
     }
 
     /// Returns whether this is a [`Self::suspension`].
-    #[doc(hidden)]
     pub fn is_suspension(&self) -> bool {
         matches!(self.kind(), Kind::DiskFull | Kind::DiskSlow) && self.effect() == Effect::NotVoting
     }
@@ -68,15 +66,6 @@ impl NodeProblem {
             subject: subject.into(),
             ..self
         }
-    }
-
-    /// Returns the problem with this text from `details`, or else one of no particular kind.
-    pub fn find<'d>(text: &str, details: impl IntoIterator<Item = &'d Self>) -> Cow<'d, Self> {
-        let found = details.into_iter().find(|problem| problem.text == text);
-        found.map_or_else(
-            || Cow::Owned(Self::new(Kind::Unspecified, text)),
-            Cow::Borrowed,
-        )
     }
 
     fn classified(condition: Condition, effect: Effect) -> Self {
@@ -130,15 +119,9 @@ impl NodeStatus {
         self.problem_details.push(problem);
     }
 
-    /// Returns the `problems` with their fields.
-    pub fn detailed_problems(&self) -> impl Iterator<Item = Cow<'_, NodeProblem>> {
-        let texts = self.problems.iter();
-        texts.map(|text| NodeProblem::find(text, &self.problem_details))
-    }
-
     pub fn has_problem(&self, kind: Kind) -> bool {
-        self.detailed_problems()
-            .any(|problem| problem.kind() == kind)
+        let mut problems = self.problem_details.iter();
+        problems.any(|problem| problem.kind() == kind)
     }
 }
 

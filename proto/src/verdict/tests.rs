@@ -113,7 +113,7 @@ fn member_replace_is_advised_only_with_a_quorum() {
 fn memory_engine_gets_no_advice_that_needs_a_data_directory() {
     let in_memory = NodeProblem::new(ProblemKind::InMemory, IN_MEMORY);
     let removed = NodeProblem::new(ProblemKind::Removed, "it was removed");
-    let superseded = NodeProblem::new(ProblemKind::Superseded, format!("{SUPERSEDED}2"));
+    let superseded = NodeProblem::new(ProblemKind::Superseded, "superseded by epoch 2");
     for problem in [unreachable(), removed, superseded] {
         let found = findings(&with_problems(&[problem, in_memory.clone()]), &[], 0);
         assert_eq!(found.len(), 1, "{found:?}");
@@ -303,7 +303,7 @@ fn missing_voters_are_a_warning_with_a_fitting_remedy() {
 
 #[test]
 fn superseded_node_is_one_critical_finding() {
-    let problem = format!("{SUPERSEDED}2; this node was removed from service");
+    let problem = "superseded by epoch 2; this node was removed from service".to_owned();
     let status = StatusResponse {
         nodes: vec![NodeStatus {
             name: "a".into(),

@@ -83,7 +83,7 @@ impl MembershipServer {
         let known_rivals = rivals::current(&self.local);
         let refusal = if confirmed.iter().any(is_theirs) {
             format!(
-                "`{name}` belongs to cluster {theirs}, which a recovery replaced with cluster {cluster_id}. If it keeps serving, it runs an earlier release: stop it and upgrade it"
+                "`{name}` belongs to cluster {theirs}, which a recovery replaced with cluster {cluster_id}"
             )
         } else if pending.iter().any(is_theirs) {
             format!(

@@ -40,7 +40,9 @@ pub(super) async fn write(
     {
         return Ok(());
     }
-    let (state, entries, revision) = (state.clone(), entries(formation), formation.first_revision);
+    let state = state.clone();
+    let entries = entries(formation);
+    let revision = formation.first_revision;
     let written = task::blocking_io(move || {
         state.apply(&entries).map_err(io::Error::other)?;
         state.begin_at(revision)

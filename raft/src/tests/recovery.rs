@@ -2,10 +2,7 @@
 
 use std::{fs, net::TcpListener, path::Path, time::Duration};
 
-use holdfast_proto::{
-    peer::{SourceCheck, Successor},
-    verdict::SUPERSEDED,
-};
+use holdfast_proto::peer::{SourceCheck, Successor};
 
 use super::group::{
     Node, formed, nodes, patience, set, stop, stop_all, until, until_async, write_on,
@@ -72,7 +69,7 @@ fn check(node: &Node) -> Option<SourceCheck> {
 
 fn is_fenced(node: &Node) -> bool {
     let why = node.replicas().why_retired();
-    why.is_some_and(|why| why.starts_with(SUPERSEDED))
+    why.is_some_and(|why| why.starts_with("superseded by epoch "))
 }
 
 /// Waits until the drill has become a fork, and checks that the original is unharmed.

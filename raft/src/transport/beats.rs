@@ -146,7 +146,8 @@ impl BeatLink {
         match (response, stream.in_flight.pop_front()) {
             (Some(Ok(mut response)), Some(sent_at)) => {
                 let now = self.peers.clock.monotonic();
-                let (took, report) = (now.saturating_sub(sent_at), response.reachability.take());
+                let took = now.saturating_sub(sent_at);
+                let report = response.reachability.take().unwrap_or_default();
                 self.answered_at = now;
                 self.peers.links.lock().answered(self.peer, report, now);
                 self.peers

@@ -32,8 +32,7 @@ pub(super) struct LinkTable(BTreeMap<u64, LinkStatus>);
 pub(super) enum LinkStatus {
     Up {
         since: Duration,
-        /// `None` if the peer runs an older version.
-        report: Option<Reachability>,
+        report: Reachability,
     },
     /// The peer responds with an error.
     Refused,
@@ -42,7 +41,7 @@ pub(super) enum LinkStatus {
 }
 
 impl LinkTable {
-    pub(super) fn answered(&mut self, peer: u64, report: Option<Reachability>, now: Duration) {
+    pub(super) fn answered(&mut self, peer: u64, report: Reachability, now: Duration) {
         let since = match self.0.get(&peer) {
             Some(LinkStatus::Up { since, .. }) => *since,
             _ => now,
@@ -66,9 +65,7 @@ impl LinkTable {
     /// Returns true if the link between `me` and `peer` is known to fail in either direction.
     pub(super) fn is_broken(&self, me: u64, peer: u64) -> bool {
         match self.0.get(&peer) {
-            Some(LinkStatus::Up { report, .. }) => {
-                report.as_ref().is_some_and(|its| its.lost.contains(&me))
-            }
+            Some(LinkStatus::Up { report, .. }) => report.lost.contains(&me),
             Some(LinkStatus::Refused | LinkStatus::Down) => true,
             None => false,
         }
@@ -80,9 +77,7 @@ impl LinkTable {
         let mut report = self.report(now);
         // Listing the member as lost would make the two reports keep each other that way.
         report.reached.retain(|peer| match self.0.get(peer) {
-            Some(LinkStatus::Up {
-                report: Some(its), ..
-            }) => !its.lost.contains(&me),
+            Some(LinkStatus::Up { report: its, .. }) => !its.lost.contains(&me),
             _ => true,
         });
         report
@@ -110,7 +105,7 @@ impl LinkTable {
     ) -> BTreeMap<u64, CutOffBounds> {
         let own = self.report(now);
         let report_of = |id: u64| match self.0.get(&id) {
-            Some(LinkStatus::Up { report, .. }) => report.as_ref(),
+            Some(LinkStatus::Up { report, .. }) => Some(report),
             _ => (id == me).then_some(&own),
         };
         let mut members = [own.reached.as_slice(), own.lost.as_slice()].concat();
@@ -154,7 +149,7 @@ mod tests {
         for peer in 2..=4 {
             let others = (1..=4).filter(|&other| other != peer);
             let (lost, reached) = others.partition(|&other| broken.contains(&(peer, other)));
-            table.answered(peer, Some(Reachability { reached, lost }), Duration::ZERO);
+            table.answered(peer, Reachability { reached, lost }, Duration::ZERO);
             if broken.contains(&(1, peer)) {
                 table.set(peer, LinkStatus::Down);
             }
@@ -182,10 +177,7 @@ mod tests {
 
     #[test]
     fn dead_member_favours_no_voter() {
-        let mut table = table(&[(1, 3), (2, 3)]);
-        assert_eq!(counts(&table)[..2], [(1, 0); 2]);
-        table.answered(2, None, SETTLED_AFTER);
-        assert_eq!(counts(&table)[..2], [(1, 0); 2], "2 runs an older version");
+        assert_eq!(counts(&table(&[(1, 3), (2, 3)]))[..2], [(1, 0); 2]);
     }
 
     #[test]
@@ -197,7 +189,7 @@ mod tests {
         assert!(report.lost.is_empty());
 
         let mut second = LinkTable::default();
-        second.answered(1, Some(report), Duration::ZERO);
+        second.answered(1, report, Duration::ZERO);
         second.set(3, LinkStatus::Refused);
         let cut_off = second.cut_off(2, &VOTERS, SETTLED_AFTER);
         assert_eq!(cut_off[&2].at_least.voters, 1);
@@ -211,10 +203,10 @@ mod tests {
             reached: vec![1, 4],
             lost: Vec::new(),
         };
-        table.answered(2, Some(report), SETTLED_AFTER);
+        table.answered(2, report, SETTLED_AFTER);
         let second = table.cut_off(1, &VOTERS, SETTLED_AFTER)[&2];
         assert_eq!((second.at_least.voters, second.at_most.voters), (0, 1));
-        table.answered(3, None, SETTLED_AFTER);
+        table.answered(3, Reachability::default(), SETTLED_AFTER);
         assert_eq!(table.report(SETTLED_AFTER).reached, [2, 4]);
         assert_eq!(table.report(SETTLED_AFTER * 2).reached, [2, 3, 4]);
     }

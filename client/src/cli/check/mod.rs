@@ -189,6 +189,8 @@ fn print(report: &Report, output: &mut Output) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_proto::v1::{NodeProblem, ProblemKind, UpstreamState};
+
     use super::*;
     use crate::test_support::operators::{node, proxy, status, upstream};
 
@@ -198,9 +200,13 @@ mod tests {
         let lost = node(&mut status, "c");
         lost.healthy = false;
         lost.lag = 7;
-        lost.problems = vec!["it does | not answer".into()];
+        lost.add_problem(NodeProblem::new(
+            ProblemKind::Unspecified,
+            "it does | not answer",
+        ));
         let mut paused = upstream("a \"quoted\" one");
         paused.paused = true;
+        paused.set_state(UpstreamState::Paused);
         let upstreams = vec![paused, upstream("profiles")];
         Report::new(status, upstreams, 1_000)
     }

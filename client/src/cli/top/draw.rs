@@ -237,6 +237,7 @@ impl Rows {
 mod tests {
     use std::time::Duration;
 
+    use holdfast_proto::v1;
     use ratatui::{Terminal, backend::TestBackend};
 
     use super::{super::Sample, *};
@@ -268,9 +269,13 @@ mod tests {
             let lost = node(&mut status, "c");
             lost.healthy = false;
             lost.lag = 1_234;
-            lost.problems = vec!["it does not answer".to_owned()];
+            lost.add_problem(v1::NodeProblem::new(
+                v1::ProblemKind::Unspecified,
+                "it does not answer",
+            ));
             let mut paused = upstream("orders");
             paused.paused = true;
+            paused.set_state(v1::UpstreamState::Paused);
             screen.update(Sample {
                 began: at + Duration::from_secs(second),
                 cluster: Ok((status, vec![upstream("profiles"), paused])),

@@ -22,7 +22,7 @@ pub(super) enum WindowSource {
     OwnLifetime,
 }
 
-/// What a reader of a value that is past its window knows of the load that would replace it.
+/// The state of the load that would replace a value that is past its window.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunningLoad {
     pub(super) began_at: Millis,

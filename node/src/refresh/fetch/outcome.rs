@@ -125,7 +125,7 @@ pub(crate) enum FetchConsistency {
     Linearizable,
 }
 
-/// What a reader accepts from the fetch that it requests.
+/// A reader's requirements for the fetch that it requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FetchTerms {
     pub(crate) need: Need,

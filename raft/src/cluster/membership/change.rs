@@ -583,7 +583,7 @@ impl ChangeCoordinator {
         // Shard 0 comes first, because its refusal names the usual cause.
         affected.iter().take(1).try_for_each(keeps_quorum)?;
         reports.retain(|id, _| stays(id) && first.voters().contains(id));
-        let shards = groups.iter().map(|it| it.shard());
+        let shards = groups.iter().map(|group| group.shard());
         rules::keeps_every_shard(shards, &reports, &member.name).map_err(ChangeError::Refused)?;
         affected.iter().try_for_each(keeps_quorum)
     }

@@ -175,8 +175,10 @@ fn detailed<'r>(
     report: &'r ReportResponse,
     texts: &'r [String],
 ) -> impl Iterator<Item = NodeProblem> + 'r {
-    let find = |text: &String| NodeProblem::find(text, &report.problem_details).into_owned();
-    texts.iter().map(find)
+    let problems = report.problem_details.iter();
+    problems
+        .filter(|problem| texts.contains(&problem.text))
+        .cloned()
 }
 
 /// The members' reports, with `None` for those that did not respond.
@@ -222,8 +224,7 @@ impl Reports<'_> {
         let takes_part = own.is_some() && !problems.iter().any(NodeProblem::is_suspension);
         for accusation in self.answered().flat_map(|report| &report.accusations) {
             if accusation.id == member && (takes_part || accusation.is_refused) {
-                problems
-                    .push(NodeProblem::find(&accusation.problem, &accusation.details).into_owned());
+                problems.extend(accusation.details.clone());
             }
         }
         if own.is_none() && problems.is_empty() {
@@ -473,9 +474,12 @@ mod tests {
     fn report(applied_index: u64, accusations: &[(u64, bool)]) -> ReportResponse {
         let accusation = |&(id, is_refused): &(u64, bool)| Accusation {
             id,
-            problem: format!("accused of {is_refused}"),
             is_refused,
-            details: None,
+            details: Some(NodeProblem::new(
+                ProblemKind::NotReceiving,
+                format!("accused of {is_refused}"),
+            )),
+            ..Default::default()
         };
         ReportResponse {
             shards: vec![ShardReport {
@@ -513,6 +517,7 @@ mod tests {
         let leader = report(5000, &[(2, false), (3, true), (3, true), (4, false)]);
         let own = ReportResponse {
             problems: vec!["its disk is full".into()],
+            problem_details: vec![NodeProblem::new(ProblemKind::DiskFull, "its disk is full")],
             ..report(5000, &[])
         };
         let reports = [
@@ -529,7 +534,7 @@ mod tests {
             ["it is 1001 entries behind in shard 0", "accused of false"]
         );
         assert_eq!(problems(7, 2), ["its disk is full"]);
-        // Who does not answer is not heard from either.
+        // Only a refusal counts against a member that does not respond.
         assert_eq!(problems(3, 3), ["accused of true"]);
         assert_eq!(problems(4, 3), ["it does not respond"]);
 

@@ -5,9 +5,8 @@
 //! clusters have no predecessors, so they announce nothing.
 //!
 //! A recovery from a copy must fence nothing, and both sides check for one. The successor announces
-//! itself only after it has looked for its source (`lineage::source`), which protects members that
-//! run an older version. A member that is told anyway looks for the source too, and remembers a copy
-//! for good (`lineage::copies`).
+//! itself only after it has looked for its source (`lineage::source`). A member that is told
+//! looks for the source too, and remembers a copy for good (`lineage::copies`).
 //!
 //! ```text
 //! member ─► superseded: out of service ─► data set aside (backup::rejoin) ─► joins the successor
@@ -121,10 +120,11 @@ pub(super) fn problems(local: &LocalNode) -> Vec<NodeProblem> {
 /// Handles what a `Hello` says about recoveries. Returns true if this node ignored its announcement
 /// because the successor's source is live.
 pub(super) async fn handle_request(local: &LocalNode, hello: &HelloRequest) -> bool {
-    let announced = hello.successor.as_ref();
-    meet(local, &hello.cluster_id, hello.lineage.as_ref(), announced);
+    if let Some(other) = &hello.lineage {
+        rivals::meet(local, other);
+    }
     note_former_member(local, hello);
-    match announced {
+    match &hello.successor {
         Some(successor) => learn(local, successor).await,
         None => false,
     }
@@ -133,7 +133,6 @@ pub(super) async fn handle_request(local: &LocalNode, hello: &HelloRequest) -> b
 /// Handles what the response to a `Hello` says about recoveries. `sent` is the cluster that the
 /// request announced.
 pub(super) async fn handle_response(local: &LocalNode, sent: Option<&str>, hello: &HelloResponse) {
-    let announced = hello.successor.as_ref();
     let own = local.identity().record().cluster.map(|it| it.cluster_id);
     if let Some(sent) = sent.filter(|_| hello.source_is_live) {
         if own.as_deref() == Some(sent) {
@@ -148,8 +147,10 @@ pub(super) async fn handle_response(local: &LocalNode, sent: Option<&str>, hello
             note_copy(local, cluster_id);
         }
     }
-    meet(local, &hello.cluster_id, hello.lineage.as_ref(), announced);
-    if let Some(successor) = announced {
+    if let Some(other) = &hello.lineage {
+        rivals::meet(local, other);
+    }
+    if let Some(successor) = &hello.successor {
         learn(local, successor).await;
     }
 }
@@ -191,19 +192,6 @@ pub(super) fn record_verdict(local: &LocalNode, cluster_id: &str, verdict: Sourc
         ),
         // The next round arrives at the verdict again.
         (Err(error), _) => tracing::error!(%error, "cannot record the outcome of the recovery"),
-    }
-}
-
-/// Checks whether a peer's own cluster is a rival. Older versions send no lineage, but announce it.
-fn meet(
-    local: &LocalNode,
-    cluster_id: &str,
-    lineage: Option<&Successor>,
-    announced: Option<&Successor>,
-) {
-    let own = announced.filter(|announced| announced.cluster_id == cluster_id);
-    if let Some(other) = lineage.or(own) {
-        rivals::meet(local, other);
     }
 }
 

@@ -113,7 +113,8 @@ async fn open_state(parts: &ReplicaParts) -> io::Result<Arc<State>> {
 }
 
 async fn open_log(parts: &ReplicaParts, state: &State) -> io::Result<ShardLog> {
-    let (shard, log) = (parts.shard, parts.log.clone());
+    let shard = parts.shard;
+    let log = parts.log.clone();
     let log = task::blocking_io(move || log.shard(shard)).await?;
     log.heal(state.applied_record().last_applied).await?;
     Ok(log)

@@ -92,7 +92,8 @@ impl State {
             unfenced_revision: revision,
             ..AppliedRecord::clone(&writer.published.applied)
         };
-        let (store, mut batch) = (self.generation().store.clone(), StateBatch::default());
+        let store = self.generation().store.clone();
+        let mut batch = StateBatch::default();
         batch.put(Family::System, record::APPLIED, record::encode(&applied));
         store.write(batch)?;
         store.flush()?;

@@ -1,4 +1,4 @@
-//! What readers get once the origin answers 404, 403 or 451 for a stored value, under the default settings.
+//! Tests reads after the origin has answered 404, 403 or 451 for a stored value, under the default settings.
 
 use anyhow::ensure;
 use holdfast_client::{Client, Consistency, State};

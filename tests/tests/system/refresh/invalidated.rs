@@ -1,4 +1,4 @@
-//! What a read gets after an invalidation, and after the default stale window.
+//! Tests reads after an invalidation, and after the default stale window.
 
 use std::time::Duration;
 

@@ -173,7 +173,8 @@ impl FetchAttempt<'_> {
 
     /// Builds the commit that ends the value's freshness and stale window, and keeps its age and expiry.
     fn demotion(&self, live: &View) -> commit_fetch::Result {
-        let (timeline, now) = (live.timeline(), self.flight.replica.now());
+        let timeline = live.timeline();
+        let now = self.flight.replica.now();
         let lifetime = peer::Lifetime {
             stale_if_error_ms: timeline.expires_in(now).unwrap_or(FOREVER),
             keep_ms: timeline.keep,

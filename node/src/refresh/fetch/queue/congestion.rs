@@ -15,7 +15,8 @@ impl FetchQueue {
     /// Returns whether a refresh that a reader requested now would start too late for that reader.
     pub(crate) fn is_congested(self: &Arc<Self>, node: &NodeContext) -> bool {
         let unreserved = self.unreserved_calls(node);
-        let (slots, now) = (&self.flights.lock().slots, self.clock.monotonic());
+        let slots = &self.flights.lock().slots;
+        let now = self.clock.monotonic();
         slots.rate_wait(unreserved, now) > RATE_WAIT_MAX
             || slots.slot_wait(self.average_latency()) > BRIEF_WAIT
     }

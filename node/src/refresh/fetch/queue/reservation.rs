@@ -138,7 +138,8 @@ impl FetchQueue {
 impl CallAccount {
     /// Returns this node's copy of the ledger as of now, including its unreported calls.
     fn ledger(&self, state: &mut ReservationState) -> CallLedger {
-        let (quota, now) = (self.quota, self.first.now());
+        let quota = self.quota;
+        let now = self.first.now();
         let mut ledger = self.first.call_ledger(self.queue.upstream(), self.node_id);
         ledger.advance(quota, now);
         state.unreserved.advance(quota, now);

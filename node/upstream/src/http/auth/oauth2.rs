@@ -135,7 +135,8 @@ impl TokenSource {
             name => Some(secret(name, parts.secrets)?.expose_password()),
         };
         let request = request(auth, secret)?;
-        let (exchange, key) = (&parts.shared.tokens, token_key(auth, &request, spec));
+        let exchange = &parts.shared.tokens;
+        let key = token_key(auth, &request, spec);
         let (cached, turn) = match exchange.find(&key.id) {
             Some(earlier) => {
                 // The reload may have repaired what made the last request fail.

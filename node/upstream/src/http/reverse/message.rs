@@ -251,8 +251,7 @@ impl ProxyRequest {
             && key::of_target(proxy, &self.target)[..] == *key::url_of_variant(key).unwrap_or(key)
     }
 
-    /// Encodes the request for a peer. An earlier release decodes only a GET without credentials, and
-    /// so cannot take another request for one that all callers share.
+    /// Encodes the request for a peer.
     pub fn encode(&self) -> Bytes {
         let mut headers = self.headers.clone();
         headers.extend(self.per_call.clone());
