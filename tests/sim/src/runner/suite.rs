@@ -51,7 +51,8 @@ impl Suite {
             let name = solo.registration.name;
             let workload = Some(name.to_owned());
             let suite = Self { workload, ..*self };
-            let mut totals = suite.run_all(suite.cases(solo.fixed_seeds.clone()), run_child, go_on);
+            let seeds = solo.fixed_seeds.iter().cloned().flatten();
+            let mut totals = suite.run_all(suite.cases(seeds), run_child, go_on);
             totals.count_scenarios_of(&first);
             if !totals.conclude(Coverage::Reach) {
                 failed_sets.push(name);
@@ -111,7 +112,7 @@ impl Suite {
         has_passed
     }
 
-    fn cases(&self, seeds: Range<u64>) -> impl Iterator<Item = Case> + Send {
+    fn cases(&self, seeds: impl Iterator<Item = u64> + Send) -> impl Iterator<Item = Case> + Send {
         seeds.map(|seed| Case::Seed {
             seed,
             workload: self.workload.clone(),
