@@ -32,7 +32,7 @@ const TIMES: ExchangeTimes = ExchangeTimes {
 pub fn cache_control(input: &[u8]) -> bool {
     let headers = header_map(input);
     let response = freshness::parse(&headers, TIMES);
-    freshness::validators(&headers, 0);
+    freshness::validators(&headers, TIMES, 0);
 
     // Directive names ignore case, unlike dates.
     let mut upper_case = headers.clone();

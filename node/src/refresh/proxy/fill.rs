@@ -18,7 +18,7 @@ use holdfast_proto::{
     timeline::Millis,
     v1::{FailureClass, Origin},
 };
-use http::header::{DATE, HeaderMap, LAST_MODIFIED, RANGE};
+use http::header::RANGE;
 
 use super::{
     Disposition, OriginCalls,
@@ -171,16 +171,8 @@ impl<'a> Call<'a> {
             .stored
             .as_ref()
             .and_then(|stored| stored.response.as_ref());
-        // A second change within the same second would leave its validators as they are (RFC 9110 §8.8.2.2).
-        let may_hide_change = |headers: &HeaderMap| {
-            self.rules.explicit.has_strict_ttl
-                && headers
-                    .get(LAST_MODIFIED)
-                    .is_some_and(|time| Some(time) == headers.get(DATE))
-        };
-        let stored = stored.filter(|(response, _)| {
-            !self.is_narrowed() && response.matches(request) && !may_hide_change(&response.headers)
-        });
+        let stored =
+            stored.filter(|(response, _)| !self.is_narrowed() && response.matches(request));
         Ok(stored
             .zip(known)
             .map(|((response, _), known)| (response, known.source)))

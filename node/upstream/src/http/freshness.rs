@@ -120,7 +120,20 @@ pub(super) fn add_redirect(
 }
 
 /// Returns the validators for a later conditional request. `source` identifies this request.
-pub fn validators(headers: &HeaderMap, source: u64) -> Option<Validators> {
+///
+/// `Last-Modified` counts whole seconds, and so does the `ETag` that nginx derives from it. Unless that second had
+/// ended when the origin read the content, neither would show a second change within it (RFC 9110 §8.8.2.2).
+pub fn validators(headers: &HeaderMap, times: ExchangeTimes, source: u64) -> Option<Validators> {
+    let date = |name| headers.get(name).and_then(date_ms);
+    // An origin sets `Date` when it responds, and may have read the content as soon as it had the request.
+    let took_ms = times.received_ms.saturating_sub(times.requested_ms);
+    let sent_ms = date(header::DATE).unwrap_or(times.received_ms);
+    let may_hide_change = date(header::LAST_MODIFIED)
+        .is_some_and(|modified_ms| modified_ms + 1000 > sent_ms.saturating_sub(took_ms));
+    stated_validators(headers, source).filter(|_| !may_hide_change)
+}
+
+fn stated_validators(headers: &HeaderMap, source: u64) -> Option<Validators> {
     let text = |name: HeaderName| {
         let text = headers.get(name)?.to_str().ok()?.trim();
         (1..=VALIDATOR_BYTES_MAX)
@@ -153,7 +166,7 @@ pub(super) fn make_conditional(known: &Validators, headers: &mut HeaderMap) {
 /// Returns whether a 304 is about the stored response (RFC 9111 §4.3.4). Tags are compared weakly,
 /// because a server that compresses weakens the tag of a 200 but not that of a 304.
 pub(super) fn confirms(known: &Validators, not_modified: &HeaderMap) -> bool {
-    let Some(sent) = validators(not_modified, known.source) else {
+    let Some(sent) = stated_validators(not_modified, known.source) else {
         return true;
     };
     if sent.etag.is_empty() {
@@ -422,18 +435,42 @@ mod tests {
         let long = "x".repeat(VALIDATOR_BYTES_MAX + 1);
         let date = "Fri, 31 Dec 1999 23:59:59 GMT";
         let pairs = [("etag", "W/\"v 1\""), ("last-modified", date)];
-        let found = validators(&headers(&pairs), 7).unwrap();
+        let found = stated_validators(&headers(&pairs), 7).unwrap();
         assert_eq!(found.source, 7);
         let mut request = HeaderMap::new();
         make_conditional(&found, &mut request);
         let wanted = [("if-none-match", "W/\"v 1\""), ("if-modified-since", date)];
         assert_eq!(request, headers(&wanted));
 
-        let only_date = validators(&headers(&[("etag", &long), pairs[1]]), 7).unwrap();
+        let only_date = stated_validators(&headers(&[("etag", &long), pairs[1]]), 7).unwrap();
         let mut request = HeaderMap::new();
         make_conditional(&only_date, &mut request);
         assert_eq!(request, headers(&wanted[1..]));
-        assert_eq!(validators(&headers(&[("etag", &long)]), 7), None);
-        assert_eq!(validators(&headers(&[("etag", "")]), 7), None);
+        assert_eq!(stated_validators(&headers(&[("etag", &long)]), 7), None);
+        assert_eq!(stated_validators(&headers(&[("etag", "")]), 7), None);
+    }
+
+    #[test]
+    fn validators_of_the_current_second_are_not_kept() {
+        let at = |second: &str| format!("Fri, 31 Dec 1999 23:58:{second} GMT");
+        for (modified, date, took_ms, is_kept) in [
+            ("10", Some("10"), 5, false),
+            ("11", Some("10"), 5, false),
+            ("10", Some("11"), 5, false),
+            ("10", Some("12"), 5, true),
+            ("10", Some("12"), 1500, false),
+            ("59", None, 5, false),
+            ("58", None, 5, true),
+        ] {
+            let (modified, date) = (at(modified), date.map(at));
+            let mut fields = vec![("etag", "\"1\""), ("last-modified", &modified)];
+            fields.extend(date.as_deref().map(|date| ("date", date)));
+            let times = ExchangeTimes {
+                requested_ms: NOW_MS - took_ms,
+                received_ms: NOW_MS,
+            };
+            let found = validators(&headers(&fields), times, 7);
+            assert_eq!(found.is_some(), is_kept, "{fields:?} after {took_ms} ms");
+        }
     }
 }

@@ -87,9 +87,9 @@ use super::{
 const REDIRECTS_MAX: usize = 5;
 /// How long a failed URL is tried last.
 const DOWN_FOR_MS: u64 = 10_000;
-/// Part of the validators' `source`. Version 1 stored those of a redirect's target under the
-/// configured URL, so none of its validators can be trusted.
-const VALIDATORS_VERSION: u32 = 2;
+/// Part of the validators' `source`. Those of earlier versions may confirm a wrong value: that of another URL
+/// or another caller, or one that has changed within the second of its `Last-Modified`.
+const VALIDATORS_VERSION: u32 = 3;
 const REDIRECT_NOT_ALLOWED: &str = "Location is invalid, leaves https, or changes the host or scheme without an entry in `redirects`";
 const BAD_SIGNATURE: &str = "the response's Hawk signature is missing or wrong";
 
@@ -467,7 +467,7 @@ impl Http {
             ..directives
         });
         let validators =
-            source.and_then(|source| freshness::validators(response.headers(), source));
+            source.and_then(|source| freshness::validators(response.headers(), times, source));
         let fetched = |content| Fetched {
             content,
             said: caching,

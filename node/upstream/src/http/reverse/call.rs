@@ -28,10 +28,6 @@ use crate::{
     },
 };
 
-/// Marks the source of validators whose response is stored with the request that produced it. Releases before
-/// 0.2.0 could file a body under another caller's request, and every 304 would keep it there.
-const TRUSTED_VALIDATORS: u64 = 1;
-
 /// A request to the origin.
 pub struct OriginCall<'a> {
     pub method: Method,
@@ -180,14 +176,18 @@ impl Http {
         request.body = call.body.clone();
         let (client, auth) = self.client_of(call.identity);
         // Without the query, which may hold a secret.
-        let source = self.source(&base[..Position::AfterPath]) ^ TRUSTED_VALIDATORS;
+        let source = self.source(&base[..Position::AfterPath]);
+        let requested_ms = self.clock.wall_ms();
         let known = match call.kind {
             CallKind::Fetch(Some((stored, from))) if from == source => {
-                freshness::validators(stored, source)
+                let now = ExchangeTimes {
+                    requested_ms,
+                    received_ms: requested_ms,
+                };
+                freshness::validators(stored, now, source)
             }
             _ => None,
         };
-        let requested_ms = self.clock.wall_ms();
         let (answered, is_conditional) = if let CallKind::Write { upload } = &call.kind {
             let request = Cow::Borrowed(&request);
             let sent = send_write(client, request, upload.as_ref(), auth);

@@ -148,7 +148,7 @@ impl Fill<'_> {
 
     fn validators(&self, headers: &HeaderMap) -> Option<Validators> {
         // For a POST, a matching validator gives 412 instead of 304 (RFC 9110 §13.2.2).
-        let found = freshness::validators(headers, self.source);
+        let found = freshness::validators(headers, self.times, self.source);
         let found = found.filter(|_| self.request.body.is_none())?;
         Some(match self.request.caller {
             None => found,
