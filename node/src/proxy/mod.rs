@@ -512,6 +512,9 @@ impl ProxiedRequest {
                 self.head.headers.remove(name);
             }
         }
+        if treatment == Treatment::Cache {
+            selection::prefer_identity(&mut self.head);
+        }
         Ok(treatment)
     }
 }

@@ -9,7 +9,18 @@ use http::{
     request::Parts,
 };
 
-use crate::upstream::http::reverse::StoredResponse;
+use crate::upstream::http::reverse::{StoredResponse, fields};
+
+/// Makes a request for a range of bytes select the uncompressed response, as browsers do. Python's clients accept
+/// gzip with every request, but expect a range of the plain bytes, which is what origins send them.
+pub(super) fn prefer_identity(request: &mut Parts) {
+    let is_of_bytes = |range: &HeaderValue| !fields::is_item_range(b"range", range.as_bytes());
+    if request.method == Method::GET && request.headers.get(header::RANGE).is_some_and(is_of_bytes)
+    {
+        let identity = HeaderValue::from_static("identity");
+        request.headers.insert(header::ACCEPT_ENCODING, identity);
+    }
+}
 
 /// Returns whether the request's validators show that the caller has the response already.
 pub(super) fn is_unchanged(request: &Parts, response: &StoredResponse) -> bool {
@@ -103,6 +114,16 @@ fn requested_range(request: &Parts, response: &HeaderMap, length: usize) -> Opti
         .headers
         .get(header::RANGE)
         .filter(|_| request.method == Method::GET)?;
+    // An origin that compresses without being asked may still offer ranges of that, as S3 does for a gzip object.
+    let offers_ranges = || {
+        response
+            .get(header::ACCEPT_RANGES)
+            .is_some_and(|unit| unit == "bytes")
+    };
+    let is_coded = |coding: &HeaderValue| coding != "identity";
+    if response.get(header::CONTENT_ENCODING).is_some_and(is_coded) && !offers_ranges() {
+        return None;
+    }
     if let Some(validator) = request.headers.get(header::IF_RANGE) {
         let is_strong_tag =
             validator.as_bytes().starts_with(b"\"") && response.get(ETAG) == Some(validator);
