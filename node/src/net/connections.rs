@@ -60,6 +60,8 @@ pub(crate) struct ListenerLimits {
     pub(crate) idle: Duration,
     /// How long requests may be in flight with none starting or ending; `None` if some are endless.
     pub(crate) busy: Option<Duration>,
+    /// Whether an HTTP/2 connection is closed if its client does not answer a ping.
+    pub(crate) needs_pings: bool,
     /// The maximum connection age, and the grace period after it.
     pub(crate) age: Option<(Duration, Duration)>,
 }
@@ -173,6 +175,7 @@ impl ListenerLimits {
         keeps_unused: false,
         idle: Duration::from_secs(600),
         busy: None,
+        needs_pings: true,
         age: None,
     };
 }

@@ -31,23 +31,23 @@ pub(crate) struct Listeners {
 
 impl Listeners {
     pub(crate) fn new(limits: &Limits, clock: &Clock) -> Arc<Self> {
-        let [client, resp, peer, admin] = terms(limits);
+        let [client, proxy, resp, peer, admin] = terms(limits);
         Arc::new(Self {
             client: Connections::new("client", client, clock.clone()),
             peer: Connections::new("peer", peer, clock.clone()),
             admin: Connections::new("admin", admin, clock.clone()),
-            proxy: Connections::new("proxy", client, clock.clone()),
+            proxy: Connections::new("proxy", proxy, clock.clone()),
             resp: Connections::new("resp", resp, clock.clone()),
         })
     }
 
     pub(crate) fn allow(&self, limits: &Limits) {
-        let [client, resp, peer, admin] = terms(limits);
+        let [client, proxy, resp, peer, admin] = terms(limits);
         self.client.allow(client);
         self.peer.allow(peer);
         self.admin.allow(admin);
         self.resp.allow(resp);
-        self.proxy.allow(client);
+        self.proxy.allow(proxy);
     }
 
     /// Ends each HTTP/1 connection with its next response. A load balancer redirects only new
@@ -59,9 +59,9 @@ impl Listeners {
     }
 }
 
-/// Returns the limits of the client, Redis, peer and admin listeners. A fifth of the descriptors is
+/// Returns the limits of the client, proxy, Redis, peer and admin listeners. A fifth of the descriptors is
 /// reserved for storage, peers, probes and upstreams, so that clients cannot lock those out.
-fn terms(limits: &Limits) -> [ListenerLimits; 4] {
+fn terms(limits: &Limits) -> [ListenerLimits; 5] {
     let descriptors = resources::descriptors_max();
     let share =
         |most: usize, part| most.min(usize::try_from(descriptors / part).unwrap_or(usize::MAX));
@@ -74,9 +74,15 @@ fn terms(limits: &Limits) -> [ListenerLimits; 4] {
         keeps_unused: false,
         idle: limits.idle_timeout,
         busy: None,
+        needs_pings: true,
         age: limits
             .max_connection_age
             .map(|age| (age, limits.max_connection_age_grace)),
+    };
+    // A ping would wait behind a slow download, and a proxy's calls have timeouts of their own.
+    let proxy = ListenerLimits {
+        needs_pings: false,
+        ..client
     };
     let resp = ListenerLimits {
         keeps_unused: true,
@@ -95,5 +101,5 @@ fn terms(limits: &Limits) -> [ListenerLimits; 4] {
         busy: Some(ADMIN_TIMEOUT),
         ..peer
     };
-    [client, resp, peer, admin]
+    [client, proxy, resp, peer, admin]
 }

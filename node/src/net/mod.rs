@@ -410,7 +410,7 @@ fn builder(
         builder
             .http2()
             .timer(TokioTimer::new())
-            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_interval(terms.needs_pings.then_some(KEEPALIVE_INTERVAL))
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .max_concurrent_streams(terms.streams_max)
             .max_header_list_size(terms.header_bytes_max)

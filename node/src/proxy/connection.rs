@@ -164,6 +164,9 @@ impl ProxyConnection {
         }
         self.proxy.counters.count(proxied.outcome);
         let (response, operation) = (proxied.response, proxied.operation);
+        if let Some(operation) = &operation {
+            operation.wait_for_client();
+        }
         response.map(|body| ResponseBody::new(body, operation))
     }
 

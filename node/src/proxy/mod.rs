@@ -368,15 +368,18 @@ impl ProxiedRequest {
     /// Returns the operation that holds the request's capacity. `upload` already holds that of its body.
     fn operation(&self, upload: Option<Operation>) -> Result<Arc<Operation>, Error> {
         let method = method_of(self.access.is_write);
-        // A large stored response may wait for its buffer space for as long as other downloads take.
-        let timeout = Some(FETCH_TIMEOUT_MAX);
         let mut operation = match upload {
             Some(operation) => operation,
-            None => Operation::start(self.admission.clone(), method, timeout)?,
+            None => self.start_operation(method)?,
         };
-        operation.set_timeout(timeout);
         operation.add(RequestInfo::of(method, &self.access), 0)?;
         Ok(Arc::new(operation))
+    }
+
+    fn start_operation(&self, method: &'static Method) -> Result<Operation, Error> {
+        // A large stored response may wait for its buffer space for as long as other downloads take.
+        let timeout = self.settings().response_timeout + FETCH_TIMEOUT_MAX;
+        Operation::start_proxied(self.admission.clone(), method, timeout)
     }
 
     /// Returns the request as a cached read sends it.

@@ -19,6 +19,8 @@ use crate::{
 
 /// The most that one chunk of a streamed response is charged, which is above what hyper reads at once.
 pub(super) const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// A larger body is handed to the connection in parts of this size.
+const PART_BYTES: usize = 256 << 10;
 /// The start of a response is not charged. The number of requests in flight bounds those bytes.
 const SMALL_BODY_BYTES: usize = 16 << 10;
 /// A chunk counts this many times, for the buffer that it was read into and the one that is filling.
@@ -54,15 +56,15 @@ impl Proxy {
 
 /// Sends a large body in parts, so that a slow download is not taken for a stalled one.
 pub(super) fn whole(body: Bytes, operation: Option<&Arc<Operation>>) -> Body {
-    let Some(operation) = operation.filter(|_| body.len() > CHUNK_BYTES_MAX).cloned() else {
+    let Some(operation) = operation.filter(|_| body.len() > PART_BYTES).cloned() else {
         return Body::new(Full::new(body));
     };
     // Each part keeps the whole body in memory.
     let body = reserved(body, operation.clone(), usize::MAX);
-    let starts = (0..body.len()).step_by(CHUNK_BYTES_MAX / 4);
+    let starts = (0..body.len()).step_by(PART_BYTES);
     let parts = stream::iter(starts).map(move |start| {
-        note_progress(&operation);
-        let end = body.len().min(start + CHUNK_BYTES_MAX / 4);
+        operation.wait_for_client();
+        let end = body.len().min(start + PART_BYTES);
         Ok::<_, Infallible>(Frame::data(body.slice(start..end)))
     });
     Body::new(StreamBody::new(parts))
@@ -70,7 +72,13 @@ pub(super) fn whole(body: Bytes, operation: Option<&Arc<Operation>>) -> Body {
 
 impl BodyRelay {
     async fn next(mut self) -> Result<Option<(Frame<Bytes>, Self)>, FetchFailed> {
-        note_progress(&self.operation);
+        self.operation.wait_for_node();
+        let chunk = self.next_chunk().await;
+        self.operation.wait_for_client();
+        Ok(chunk?.map(|chunk| (Frame::data(chunk), self)))
+    }
+
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, FetchFailed> {
         let Some(mut chunk) = self.origin.next().await.transpose()? else {
             return Ok(None);
         };
@@ -82,18 +90,12 @@ impl BodyRelay {
             let _permit = permit.map_err(|_| FailureClass::Overloaded)?.ok();
             chunk = Bytes::from_owner(ChargedChunk { chunk, _permit });
         }
-        Ok(Some((Frame::data(chunk), self)))
+        Ok(Some(chunk))
     }
 }
 
 impl AsRef<[u8]> for ChargedChunk {
     fn as_ref(&self) -> &[u8] {
         &self.chunk
-    }
-}
-
-fn note_progress(operation: &Operation) {
-    if let Some(permit) = operation.call().permit() {
-        permit.note_progress();
     }
 }

@@ -18,8 +18,6 @@ use crate::{
     upstream::http::reverse::{READ_AHEAD_BYTES, Upload},
 };
 
-/// How long a body may take that is read whole.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// A chunk joins so many reads from the caller's connection, if they arrive within this time.
 const CHUNK_PARTS_MAX: usize = 32;
 const CHUNK_DELAY_MAX: Duration = Duration::from_millis(5);
@@ -38,7 +36,7 @@ pub(super) async fn receive(
     body: Incoming,
 ) -> Result<(Operation, Option<StreamedUpload>), Error> {
     let method = method_of(request.access.is_write);
-    let operation = Operation::start(request.admission.clone(), method, Some(TIMEOUT))?;
+    let operation = request.start_operation(method)?;
     let length = body.size_hint().exact();
     let is_small = length.is_some_and(|length| length <= READ_AHEAD_BYTES as u64);
     if request.changes_origin() && !request.http().signs_bodies() && !is_small {

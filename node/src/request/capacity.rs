@@ -464,8 +464,15 @@ impl Permit {
     }
 
     /// Notes that the client read part of a response that has no deadline.
-    pub(crate) fn note_progress(&self) {
+    pub(super) fn note_progress(&self) {
         self.allow_reading_for(STALL_TIMEOUT);
+    }
+
+    /// Notes that the client has nothing to read, so that it is not taken for stalled.
+    pub(super) fn suspend_reading_time(&self) {
+        if let Some(holder) = &self.holder {
+            holder.set_until(Duration::MAX);
+        }
     }
 
     /// Moves the operation to the waiting pool, so that it does not block requests that memory can

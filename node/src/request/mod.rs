@@ -138,6 +138,11 @@ impl Operations {
         Some(permit)
     }
 
+    /// Returns how long the body of a request may take.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.timeouts.load().request_timeout
+    }
+
     pub(crate) fn load(&self) -> &Load {
         &self.load
     }

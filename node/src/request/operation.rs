@@ -97,6 +97,19 @@ impl Operation {
             .map_err(|admission| admission.refuse(method, Subject::None, too_many()))
     }
 
+    /// Like [`Self::start`], for a proxy's request. That may take longer than any other, and its client can be
+    /// found stalled only after [`Self::wait_for_client`].
+    pub(crate) fn start_proxied(
+        admission: Admission,
+        method: &'static Method,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
+        let mut operation = Self::start(admission, method, Some(timeout))?;
+        (operation.call.deadline, operation.respond_by) = deadlines(&operation.admission, timeout);
+        operation.wait_for_node();
+        Ok(operation)
+    }
+
     /// Like [`Self::start`], but returns the admission instead of recording a refusal.
     pub(crate) fn try_start(
         admission: Admission,
@@ -371,6 +384,20 @@ impl Operation {
         }
     }
 
+    /// Starts the time within which the client must read what it has been sent.
+    pub(crate) fn wait_for_client(&self) {
+        if let Some(permit) = self.call.permit() {
+            permit.note_progress();
+        }
+    }
+
+    /// Stops that time, while the node has nothing to send.
+    pub(crate) fn wait_for_node(&self) {
+        if let Some(permit) = self.call.permit() {
+            permit.suspend_reading_time();
+        }
+    }
+
     /// Moves the request to the pool of waiting ones, until the result is dropped.
     pub(crate) fn park(&self) -> Result<impl Sized, Error> {
         let parked = self.call.permit().map(Permit::park).transpose();
@@ -504,7 +531,7 @@ impl Operation {
         work: impl Future<Output = T>,
     ) -> Result<T, Error> {
         let mut work = std::pin::pin!(work);
-        let timeout = self.admission.operations.timeouts.load().request_timeout;
+        let timeout = self.admission.operations.request_timeout();
         let request_by = self.clock().deadline(timeout);
         if self.method.kind != Kind::Endless && request_by.is_before(&self.respond_by) {
             match request_by.limit(work.as_mut()).await {

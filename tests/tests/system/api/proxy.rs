@@ -4,7 +4,7 @@ use std::{fs::OpenOptions, io::Write as _, net::SocketAddr, time::Duration};
 
 use holdfast_tests::{
     cluster::{Cluster, free_ports, until},
-    origin::{Answer, Behaviour, Origin},
+    origin::{Answer, Behaviour, Gate, Origin},
     web::{Web, header},
 };
 
@@ -56,5 +56,31 @@ async fn one_fetch_serves_every_node_through_an_outage() -> anyhow::Result<()> {
         let status = header(&stale, "cache-status");
         assert!(status.contains("STALE"), "{status}");
     }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn caller_who_waits_for_the_origin_is_not_taken_for_stalled() -> anyhow::Result<()> {
+    let (origin, gate) = (Origin::start().await?, Gate::closed());
+    origin.respond(Behaviour::text("report").after(&gate));
+    let url = origin.url("/");
+    let config = format!("upstreams: {{api: {{http: {{url: \"{url}\"}}}}}}");
+    let mut cluster = in_process().extra(config).configure()?;
+    let proxies = add_proxies(&cluster)?;
+    cluster.start_together(&[0, 1, 2]).await?;
+    cluster.settle().await?;
+
+    let proxy = Web::new(proxies[cluster.follower().await?]);
+    // Only the clock that finds stalled callers moves, and not the timer of `response_timeout`.
+    let wait = async {
+        origin.reached(1).await?;
+        cluster.advance(Duration::from_secs(3600)).await?;
+        // The node looks for such callers every second.
+        tokio::time::sleep(Duration::from_millis(2500)).await;
+        gate.open();
+        anyhow::Ok(())
+    };
+    let (response, ()) = tokio::try_join!(proxy.put("/reports/1", "{}"), wait)?;
+    assert_eq!(response.body(), "report");
     cluster.stop().await
 }
