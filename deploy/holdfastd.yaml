@@ -187,6 +187,7 @@ cluster:
 #     ## Time limit for the whole fetch, at most 5min.
 #     fetch_timeout: 4s
 #     ## Time limit for DNS, connecting and TLS. Every address of the host is tried. Default: 2s, at most fetch_timeout.
+#     ## Unless you set it, an `http` upstream with a single URL waits for TLS as long as for the response.
 #     connect_timeout: 2s
 #     ## A larger body, before or after decoding, fails the fetch. At most 64MiB.
 #     max_body_bytes: 8MiB

@@ -4,11 +4,12 @@ import gzip
 import http.client
 import itertools
 import json
+import socket
 import threading
 from contextlib import closing
 
 import pytest
-from api import FRESH, call, stored
+from api import FRESH, call, stored, until
 
 MODIFIED = "Mon, 01 Jan 2024 00:00:00 GMT"
 
@@ -87,6 +88,54 @@ def test_only_callers_that_accept_gzip_get_it(api, port):
     assert len(api.seen("/v1/coded")) == 2
 
 
+def test_range_selects_the_uncompressed_response(api, port):
+    text = b"0123456789" * 100
+    coded = (200, FRESH | {"Content-Encoding": "gzip", "Accept-Ranges": "bytes"}, gzip.compress(text))
+    api.routes["/v1/ranged"] = lambda request: (
+        coded if "gzip" in request.headers["Accept-Encoding"] else (200, FRESH, text)
+    )
+    assert stored(port, "/ranged", Accept_Encoding="gzip").body == coded[2]
+    for first in (0, 500):
+        part = call(port, "/ranged", Accept_Encoding="gzip", Range=f"bytes={first}-{first + 9}")
+        assert (part.status, part.headers["Content-Encoding"], part.body) == (206, None, text[:10])
+    assert len(api.seen("/v1/ranged")) == 2
+
+
+@pytest.mark.parametrize(("unit", "status", "end"), [("bytes", 206, 10), ("none", 200, None)])
+def test_unrequested_gzip_is_cut_only_if_the_origin_offers_ranges(api, port, unit, status, end):
+    coded = gzip.compress(b"text")
+    api.routes[f"/v1/always-coded/{unit}"] = (200, FRESH | {"Content-Encoding": "gzip", "Accept-Ranges": unit}, coded)
+    response = call(port, f"/always-coded/{unit}", Range="bytes=0-9")
+    assert (response.status, response.body) == (status, coded[:end])
+
+
+def test_irregular_heads_are_relayed_in_regular_form(api, port):
+    many = {f"X-Field-{number}": "y" for number in range(150)}
+    irregular = {"X-Server ": "old", "Content-Disposition": "attachment;\r\n filename=a"}
+    api.routes["/v1/irregular"] = (200, FRESH | irregular | many, b"good")
+    for _ in range(2):
+        with socket.create_connection(("127.0.0.1", port), timeout=30) as caller:
+            caller.sendall(b"GET /irregular HTTP/1.0\r\n\r\n")
+            lines = [b" ".join(line.split()) for line in caller.makefile("rb")]
+        assert {b"x-server: old", b"content-disposition: attachment; filename=a", b"x-field-149: y"} <= set(lines)
+        assert lines[-1] == b"good"
+
+
+def test_change_within_the_second_of_a_fetch_is_seen(api, port):
+    # As with nginx, the ETag is derived from the time. uvicorn's `Date` can lag behind it.
+    validators = {"ETag": '"5"', "Last-Modified": "Mon, 04 Jan 2027 12:00:05 GMT"}
+    job = {"state": b"running", "date": "Mon, 04 Jan 2027 12:00:04 GMT"}
+    api.routes["/v1/job"] = lambda request: (
+        (304, {}, b"")
+        if request.headers["If-None-Match"] or request.headers["If-Modified-Since"]
+        else (200, FRESH | validators | {"Date": job["date"]}, job["state"])
+    )
+    assert call(port, "/job").body == b"running"
+    job |= {"state": b"done", "date": "Mon, 04 Jan 2027 12:00:59 GMT"}
+    until(lambda: call(port, "/job", Cache_Control="no-cache").body == b"done")
+    until(lambda: call(port, "/job", Cache_Control="no-cache") and api.seen("/v1/job")[-1].headers["If-None-Match"])
+
+
 def test_revalidation_updates_the_headers(api, port):
     api.routes["/v1/revalidated"] = (200, FRESH | {"ETag": '"e"', "X-Left": "9", "X-Kept": "1"}, b"body")
     stored(port, "/revalidated")
@@ -100,7 +149,7 @@ def test_revalidation_updates_the_headers(api, port):
 def test_links_lead_to_the_host_that_each_caller_used(api, port, headers):
     link = f'<{api.url}/v1/moved?page=2>; rel="next", <https://docs.example/>; rel="help"'
     api.routes["/v1/moved"] = (301, FRESH | {"Link": link, "Location": "/v1/new"}, b"")
-    for host in ("one.example", "two.example:8080"):
+    for host in ("one.localhost", "two.localhost:8080"):
         response = call(port, "/moved", Host=host, **headers)
         assert response.headers["Link"] == link.replace(f"{api.url}/v1", f"http://{host}")
         assert response.headers["Location"] == "/new"

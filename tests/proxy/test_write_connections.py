@@ -72,3 +72,11 @@ def test_writes_succeed_if_the_origin_closes_without_notice(start, origin):
     origin.response = close_after_response
     assert {write(node, pause=pause) for pause in [0] * 30 + [PAUSE_SECONDS] * 3} == {200}
     assert len(origin.requests) == 33
+
+
+def test_write_avoids_the_connection_of_a_server_error(start, origin):
+    [node] = start({"url": origin.url})
+    statuses = iter([200, 500, 200] * 5)
+    origin.response = lambda: (next(statuses), {}, b"done")
+    assert [write(node) for _ in range(15)] == [200, 500, 200] * 5
+    assert all(origin.used[failed] not in origin.used[failed + 1 :] for failed in range(1, 15, 3))

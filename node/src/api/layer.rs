@@ -26,6 +26,7 @@ use crate::{
         request,
         trace::Trace,
     },
+    upstream::http::CompleteBody,
 };
 
 /// A response from routing alone, without an operation. Boxed because it is rare.
@@ -115,7 +116,7 @@ impl<S, D, B> Service<http::Request<B>> for OperationService<S, D>
 where
     D: FrontEnd,
     S: Service<
-            http::Request<RequestBody<B>>,
+            http::Request<RequestBody<CompleteBody<B>>>,
             Response = http::Response<Body>,
             Error = Infallible,
             Future: Send + 'static,
@@ -139,6 +140,8 @@ where
             Ok(routed) => routed,
             Err(answer) => return immediate(*answer),
         };
+        let version = request.version();
+        let mut request = request.map(|body| CompleteBody::new(body, version));
         let operations = self.session.operations();
         let replaced = request.extensions().get::<Caller>();
         let replaced = replaced.map(|caller| HttpSession::new(operations, caller));

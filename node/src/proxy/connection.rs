@@ -17,13 +17,12 @@ use http::{
     request::Parts,
     uri::Authority,
 };
-use http_body::Body as _;
 use hyper::body::Incoming;
 use tonic::body::Body;
 
 use super::{
-    ProxiedRequest, ProxiedResponse, Proxy, ProxyError, cached::CachedRead, is_write, method_of,
-    treatment::Treatment, upload,
+    ProxiedRequest, ProxiedResponse, Proxy, ProxyError, cached::CachedRead,
+    caller_body::CallerBody, treatment::Treatment, upload,
 };
 use crate::{
     api::{
@@ -47,7 +46,7 @@ pub(crate) struct ProxyConnection {
 
 /// The first asynchronous stage of an admitted request.
 enum NextStage {
-    Receive(Incoming),
+    Receive(CallerBody),
     Run(Treatment),
 }
 
@@ -64,6 +63,7 @@ impl ProxyConnection {
             return self.at_once(self.refuse(problem::cross_origin()));
         }
         let (head, body) = request.into_parts();
+        let body = CallerBody::of(&head, body, &self.proxy.node.operations);
         let trace = Trace::of_client(&head.headers, || {
             telemetry::request::span(method_of(is_write(&head)).rpc().unwrap_or_default())
         });
@@ -74,14 +74,13 @@ impl ProxyConnection {
     fn begin(
         self: &Arc<Self>,
         head: Parts,
-        body: Incoming,
+        body: Option<CallerBody>,
         trace: &Trace,
     ) -> Result<ServeFuture, Box<Response<Body>>> {
         let mut request = self.proxy.admit(&self.session, head)?;
-        let next = if body.is_end_stream() {
-            NextStage::Run(request.decide(&self.proxy)?)
-        } else {
-            NextStage::Receive(body)
+        let next = match body {
+            None => NextStage::Run(request.decide(&self.proxy)?),
+            Some(body) => NextStage::Receive(body),
         };
         if let NextStage::Run(treatment) = next
             && let Some(hit) = self.fresh_hit(&request, treatment, trace)

@@ -18,6 +18,7 @@
 mod ahead;
 mod cached;
 mod caller;
+mod caller_body;
 mod connection;
 mod invalidation;
 mod lookup;
@@ -50,7 +51,6 @@ use self::{
     protection::{LinkSampler, MissHistory},
     respond::not_cached,
     treatment::{RequestParts, Treatment, treatment},
-    upload::StreamedUpload,
 };
 use crate::{
     api::{
@@ -76,8 +76,8 @@ use crate::{
     upstream::http::{
         Http,
         reverse::{
-            CallerCredentials, KnownVaries, PostBody, ProxyRequest, RequestSelectors, fields,
-            is_answer, judged_status, key,
+            CallerCredentials, KnownVaries, PostBody, ProxyRequest, RequestSelectors, Upload,
+            fields, is_answer, judged_status, key,
         },
     },
 };
@@ -175,7 +175,7 @@ impl Proxy {
         self: &Arc<Self>,
         request: &ProxiedRequest,
         upload: Option<Operation>,
-        streamed: Option<StreamedUpload>,
+        streamed: Option<Upload>,
         treatment: Treatment,
     ) -> Result<ProxiedResponse, ProxyError> {
         if !request.changes_origin() {

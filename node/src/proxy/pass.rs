@@ -6,7 +6,7 @@ use http::{HeaderValue, Response, request::Parts};
 use http_body_util::Full;
 use tonic::body::Body;
 
-use super::{ProxiedRequest, ProxiedResponse, Proxy, ProxyError, upload::StreamedUpload};
+use super::{ProxiedRequest, ProxiedResponse, Proxy, ProxyError};
 use crate::{
     api::http::rest::CACHE_STATUS,
     error::Error,
@@ -16,7 +16,7 @@ use crate::{
         metrics::{proxy::ProxyOutcome, usage::ReadState},
         trace,
     },
-    upstream::http::reverse::{CallKind, OriginCall},
+    upstream::http::reverse::{CallKind, OriginCall, Upload},
 };
 
 /// These make an origin read or write a second URL, which neither the base path nor a grant limits.
@@ -53,7 +53,7 @@ impl Proxy {
         self: &Arc<Self>,
         request: &ProxiedRequest,
         operation: &Arc<Operation>,
-        upload: Option<StreamedUpload>,
+        upload: Option<Upload>,
         terms: PassTerms,
     ) -> Result<ProxiedResponse, ProxyError> {
         let settings = request.settings();
@@ -99,11 +99,8 @@ impl Proxy {
 }
 
 impl ProxiedRequest {
-    fn to_pass(&self, upload: Option<StreamedUpload>, terms: PassTerms) -> PassedCall {
+    fn to_pass(&self, upload: Option<Upload>, terms: PassTerms) -> PassedCall {
         let settings = self.settings();
-        let (upload, progress) = upload
-            .map(|streamed| (streamed.upload, streamed.progress))
-            .unzip();
         let (timeout, read_ahead) = match terms {
             PassTerms::Plain => (settings.response_timeout, Duration::ZERO),
             PassTerms::WithFallback => (self.hard_timeout(), BRIEF_WAIT),
@@ -133,7 +130,6 @@ impl ProxiedRequest {
             url: self.access.key.clone(),
             call,
             timeout,
-            upload: progress,
         }
     }
 }

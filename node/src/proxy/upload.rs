@@ -7,10 +7,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, StreamBody};
-use hyper::body::Incoming;
-use tokio::sync::watch;
 
-use super::{ProxiedRequest, method_of};
+use super::{ProxiedRequest, caller_body::CallerBody, method_of};
 use crate::{
     api::{http::AdmittedRequest, layer::RequestBody},
     error::Error,
@@ -22,19 +20,12 @@ use crate::{
 const CHUNK_PARTS_MAX: usize = 32;
 const CHUNK_DELAY_MAX: Duration = Duration::from_millis(5);
 
-/// A body on its way to the origin.
-pub(super) struct StreamedUpload {
-    pub(super) upload: Upload,
-    /// Changes with each part, and closes at the end.
-    pub(super) progress: watch::Receiver<()>,
-}
-
 /// Reads the request's body, or its start if the rest can stream. The operation holds its capacity, and has
 /// recorded nothing unless it fails.
 pub(super) async fn receive(
     request: &mut ProxiedRequest,
-    body: Incoming,
-) -> Result<(Operation, Option<StreamedUpload>), Error> {
+    body: CallerBody,
+) -> Result<(Operation, Option<Upload>), Error> {
     let method = method_of(request.access.is_write);
     let operation = request.start_operation(method)?;
     let length = body.size_hint().exact();
@@ -64,10 +55,10 @@ pub(super) async fn receive(
 
 /// Many origins need a `Content-Length`, so a body without one is buffered as far as the request buffers allow.
 async fn begin_stream(
-    mut body: Incoming,
+    mut body: CallerBody,
     operation: &Operation,
     idle_timeout: Duration,
-) -> Result<StreamedUpload, Error> {
+) -> Result<Upload, Error> {
     let mut length = body.size_hint().exact();
     let mut start: Vec<Vec<u8>> = Vec::new();
     let mut bytes = 0;
@@ -93,22 +84,17 @@ async fn begin_stream(
             break;
         }
     }
-    let (sent, progress) = watch::channel(());
     let rest = body.into_data_stream().map_err(io::Error::other);
     let parts = stream::iter(start).map(Bytes::from).map(Ok).chain(rest);
     // Each part would become a chunk of its own, however large the caller's chunks are.
     let group = if length.is_some() { 1 } else { CHUNK_PARTS_MAX };
     let groups = tokio_stream::StreamExt::chunks_timeout(parts, group, CHUNK_DELAY_MAX);
-    let parts = groups.map(move |parts| {
-        sent.send_replace(());
+    let parts = groups.map(|parts| {
         let parts: Vec<Bytes> = parts.into_iter().collect::<io::Result<_>>()?;
         Ok(Frame::data(match &parts[..] {
             [only] => only.clone(),
             all => all.concat().into(),
         }))
     });
-    Ok(StreamedUpload {
-        upload: Upload::new(StreamBody::new(parts).boxed_unsync(), length),
-        progress,
-    })
+    Ok(Upload::new(StreamBody::new(parts).boxed_unsync(), length))
 }

@@ -209,6 +209,8 @@ pub struct Bounds {
     pub fetch_timeout: Duration,
     /// Covers DNS, connecting and the TLS handshake.
     pub connect_timeout: Duration,
+    /// Whether the configuration has set `connect_timeout`.
+    pub is_connect_timeout_explicit: bool,
     /// Maximum body size, both before and after decoding.
     pub max_body_bytes: u64,
 }
@@ -218,6 +220,7 @@ impl Default for Bounds {
         Self {
             fetch_timeout: Duration::from_secs(4),
             connect_timeout: Duration::from_secs(2),
+            is_connect_timeout_explicit: false,
             max_body_bytes: 8 << 20,
         }
     }

@@ -447,6 +447,7 @@ fn bounds(fields: &mut Fields<'_>) -> Bounds {
     Bounds {
         fetch_timeout: fetch,
         connect_timeout: connect.unwrap_or(default.connect_timeout).min(fetch),
+        is_connect_timeout_explicit: connect.is_some(),
         max_body_bytes: fields
             .size("max_body_bytes", 1..=MAX_BODY_BYTES_MAX)
             .unwrap_or(default.max_body_bytes),

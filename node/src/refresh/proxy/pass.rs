@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use holdfast_proto::{Key, v1::FailureClass};
-use tokio::sync::watch;
 
 use super::{Fault, OriginCalls, failure::is_callers_error, plan::KeyRules};
 use crate::{
@@ -19,7 +18,7 @@ use crate::{
     telemetry::metrics::upstream::{CallOutcome, FetchReason},
     upstream::{
         FetchFailed, cause,
-        http::reverse::{CallKind, Identity, OriginCall, OriginResponse},
+        http::reverse::{CallKind, Identity, OriginCall, OriginResponse, Upload},
     },
 };
 
@@ -28,17 +27,15 @@ pub(crate) struct PassedCall {
     /// The key of its URL.
     pub(crate) url: Key,
     pub(crate) call: OriginCall<'static>,
-    /// How long the response's head may take.
+    /// How long the response's head may take. Each part of an upload starts this time again.
     pub(crate) timeout: Duration,
-    /// Changes with each part of an upload, which starts the timeout again.
-    pub(crate) upload: Option<watch::Receiver<()>>,
 }
 
 impl OriginCalls {
     /// Passes a request through. `features` runs only in an outage.
     pub(crate) async fn pass(
         &self,
-        mut passed: PassedCall,
+        passed: PassedCall,
         features: &(dyn Fn() -> RequestFeatures + Sync),
     ) -> Result<OriginResponse, Fault> {
         let node = self.node();
@@ -83,7 +80,7 @@ impl OriginCalls {
             FetchReason::Passed
         });
         let began = node.clock.monotonic();
-        let mut upload = passed.upload.take();
+        let mut upload = passed.call.upload().map(Upload::progress);
         let timed_out = async {
             while let Some(progress) = &mut upload {
                 match tokio::time::timeout(passed.timeout, progress.changed()).await {

@@ -23,8 +23,11 @@ use futures::{
 use h2::Reason;
 use holdfast_runtime::{clock::Clock, task};
 use http::{Request, Response, Uri};
-use hyper::{body::Incoming, client::conn::http2::SendRequest};
-use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
+use hyper::client::conn::http2::SendRequest;
+use hyper_util::{
+    client::legacy::connect::HttpConnector,
+    rt::{TokioExecutor, TokioIo},
+};
 use parking_lot::Mutex;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
@@ -32,7 +35,10 @@ use tokio_util::{either::Either, task::AbortOnDropHandle};
 use tonic::body::Body;
 use tower::{BoxError, Service, ServiceExt as _};
 
-use crate::{cause, http::connection::http2_builder};
+use crate::{
+    cause,
+    http::{CompleteBody, connection::http2_builder},
+};
 
 /// Maximum age at which a connection takes new calls.
 const AGE_MAX: Duration = Duration::from_secs(60);
@@ -200,7 +206,7 @@ impl Connection {
     async fn open(
         io: Either<tokio::net::TcpStream, tokio_rustls::client::TlsStream<tokio::net::TcpStream>>,
     ) -> hyper::Result<Self> {
-        let mut builder = http2_builder();
+        let mut builder = http2_builder(TokioExecutor::new());
         // A server refuses streams beyond its limit, which is unknown until its settings arrive.
         builder.initial_max_send_streams(1_usize);
         let (sender, connection) = builder.handshake(TokioIo::new(io)).await?;
@@ -214,9 +220,9 @@ impl Connection {
 }
 
 impl Service<Request<Body>> for Connection {
-    type Response = Response<Incoming>;
+    type Response = Response<CompleteBody>;
     type Error = hyper::Error;
-    type Future = BoxFuture<'static, hyper::Result<Response<Incoming>>>;
+    type Future = BoxFuture<'static, hyper::Result<Response<CompleteBody>>>;
 
     /// Always ready, so that a connection error surfaces as the call's own failure.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<hyper::Result<()>> {
@@ -227,7 +233,8 @@ impl Service<Request<Body>> for Connection {
         let mut sender = self.sender.clone();
         let answered = async move {
             sender.ready().await?;
-            sender.send_request(request).await
+            let response = sender.send_request(request).await?;
+            Ok(CompleteBody::of_response(response))
         };
         answered.boxed()
     }

@@ -12,16 +12,18 @@ use holdfast_runtime::clock::Clock;
 use http::{Response, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use tower::BoxError;
 
 use super::{
-    connection::{Connection, SendError, Upload},
+    CompleteBody,
+    connection::{Connection, SendError},
     dial::{DialError, Dialer},
     origin::Origin,
     pool::Pool,
     proxy::ProxyError,
     redirect::AddressPolicy,
     request::OriginRequest,
+    upload::Upload,
 };
 use crate::{
     FetchFailed, Shared,
@@ -53,7 +55,7 @@ pub(super) struct Client {
 }
 
 /// A response whose body is unread, and the connection that carries it.
-pub(super) type OpenResponse = (Response<Incoming>, Connection);
+pub(super) type OpenResponse = (Response<CompleteBody>, Connection);
 
 /// Why a request got no complete response.
 #[derive(Debug, thiserror::Error)]
@@ -63,7 +65,7 @@ pub(super) enum RequestError {
     #[error("no valid response: {0}")]
     Send(#[from] hyper::Error),
     #[error("the response body is incomplete: {0}")]
-    Body(#[source] hyper::Error),
+    Body(#[source] BoxError),
     #[error("the URL is too long or contains invalid characters")]
     Url,
 }
@@ -92,8 +94,7 @@ impl Client {
         self.checked(Box::pin(self.try_to_send(request, policy)).await)
     }
 
-    /// Sends a request that must not be repeated, on a connection that the origin cannot be about to close as
-    /// idle: a new one, or one that has just answered.
+    /// Sends a request that must not be repeated, on a connection that the origin cannot be about to close.
     pub(super) async fn send_once(
         &self,
         request: &OriginRequest,
@@ -153,19 +154,14 @@ impl Client {
         let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
         let policy = &AddressPolicy::Configured;
         let now = self.clock.monotonic();
-        let stays_open = |own: &Connection| {
-            let idle_for = now.saturating_sub(own.idle_since);
-            let is_proven =
-                own.is_http2() || own.has_repeated_write || idle_for >= UNANNOUNCED_CLOSE_MAX;
-            is_proven && idle_for < WRITE_IDLE_MAX
-        };
-        if let Some(mut used) = self.pool.take(&origin, policy, stays_open, now).await {
+        let is_suitable = |own: &Connection| takes_write(own, upload.is_some(), now);
+        if let Some(mut used) = self.pool.take(&origin, policy, is_suitable, now).await {
             used.has_repeated_write = true;
             let wire = request.to_send(used.is_http2(), self.dialer.forwarding_proxy(&origin));
             match used.send(wire.ok_or(RequestError::Url)?, upload).await {
                 Ok(response) => return Ok((response, used)),
                 Err(failed) if failed.is_unsent => {}
-                Err(failed) if upload.is_none() && is_refused_stream(&failed.error) => {}
+                Err(failed) if is_refused_stream(&failed.error) => {}
                 Err(failed) => return Err(failed.error.into()),
             }
         }
@@ -181,7 +177,7 @@ impl Client {
         let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
         let proxy = self.dialer.forwarding_proxy(&origin);
         let mut new = self.dialer.dial(&origin, policy).await?;
-        if let Some(shared) = new.share() {
+        if let Some(shared) = new.share().filter(|_| upload.is_none()) {
             self.keep(shared);
         }
         let wire = request.to_send(new.is_http2(), proxy);
@@ -195,7 +191,7 @@ impl Client {
     /// Set `allows_abrupt_end` for a close-delimited body whose format proves that it is complete.
     pub(super) async fn read(
         &self,
-        mut body: Incoming,
+        mut body: CompleteBody,
         bytes_max: u64,
         reserve_bytes: u64,
         allows_abrupt_end: bool,
@@ -241,14 +237,14 @@ impl Client {
             while let Some(frame) = body.frame().await {
                 frame?;
             }
-            hyper::Result::Ok(())
+            Ok::<_, BoxError>(())
         };
         if let Ok(Ok(())) = tokio::time::timeout(DRAIN_TIMEOUT, drained).await {
             self.keep(connection);
         }
     }
 
-    pub(super) fn body_failed(&self, error: hyper::Error) -> FetchFailed {
+    pub(super) fn body_failed(&self, error: BoxError) -> FetchFailed {
         self.failed(&RequestError::Body(error))
     }
 
@@ -274,7 +270,21 @@ impl RequestError {
     }
 }
 
-pub(super) fn is_unexpected_eof(error: &hyper::Error) -> bool {
+/// Returns whether a pooled connection is safe for a write.
+fn takes_write(connection: &Connection, is_streamed: bool, now: Duration) -> bool {
+    let idle_for = now.saturating_sub(connection.idle_since);
+    let is_safe = if connection.is_http2() {
+        // A GOAWAY may refuse any request but the first, and a streamed body cannot be sent again.
+        !is_streamed
+    } else {
+        // After an unhandled exception, uvicorn sends 500 and closes without announcing that.
+        !connection.has_server_error
+            && (connection.has_repeated_write || idle_for >= UNANNOUNCED_CLOSE_MAX)
+    };
+    is_safe && idle_for < WRITE_IDLE_MAX
+}
+
+pub(super) fn is_unexpected_eof(error: &BoxError) -> bool {
     let source = error
         .source()
         .and_then(|source| source.downcast_ref::<io::Error>());

@@ -8,41 +8,42 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
+use holdfast_runtime::clock::Clock;
 use http::{Request, Response, header::CONTENT_LENGTH};
-use http_body_util::{Either, Full, combinators::UnsyncBoxBody};
+use http_body_util::{Either, Full};
 use hyper::{
-    body::Incoming,
     client::conn::{http1, http2},
+    rt::Executor,
 };
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use parking_lot::Mutex;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::origin::Origin;
+use super::{
+    CompleteBody,
+    origin::Origin,
+    stream::OriginStream,
+    upload::{Upload, UploadBody},
+};
 
 /// A request with a buffered body, ready to send.
 pub(super) type WireRequest = Request<Full<Bytes>>;
 
-type UploadBody = UnsyncBoxBody<Bytes, std::io::Error>;
 type SentBody = Either<Full<Bytes>, UploadBody>;
-
-/// A request body that is sent as it arrives, by the first connection that takes it.
-pub struct Upload {
-    body: Mutex<Option<UploadBody>>,
-    length: Option<u64>,
-}
 
 /// An HTTP/2 connection that is silent for this long is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// The connection is closed if a ping gets no reply within this time.
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// One that stays silent for this long takes no new requests, because it may be dead.
+const SILENCE_MAX: Duration = Duration::from_secs(7);
+/// hyper's timeout fails the running calls, but the origin may only be busy, or the ping may wait behind an
+/// upload. This is longer than any call's own timeouts.
+const PING_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// HTTP/2 flow control windows.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
@@ -50,6 +51,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 const HTTP_CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// Maximum size of response headers, as HTTP/2 counts it.
 const HEADER_LIST_BYTES_MAX: u32 = 64 << 10;
+/// Maximum number of an HTTP/1 response's headers.
+const HEADERS_MAX: usize = 1000;
 /// After a body ends, an HTTP/1.1 connection becomes ready only once its task has run.
 const READY_TIMEOUT: Duration = Duration::from_millis(20);
 
@@ -65,8 +68,12 @@ pub(super) struct Connection {
     pub(super) idle_since: Duration,
     /// Its last request was a write, and not its first.
     pub(super) has_repeated_write: bool,
+    /// Its last response was a 5xx.
+    pub(super) has_server_error: bool,
+    /// When the origin has last sent something, on the monotonic clock.
+    heard_ms: Arc<AtomicU64>,
     sender: Sender,
-    driver: Arc<AbortOnDropHandle<()>>,
+    driver: Arc<DropGuard>,
 }
 
 /// Why a request has no response head.
@@ -83,13 +90,9 @@ enum Sender {
     Http2(http2::SendRequest<SentBody>, Arc<AtomicUsize>),
 }
 
-impl Upload {
-    /// Wraps a body. Without a `length`, it is sent in chunks.
-    pub fn new(body: UploadBody, length: Option<u64>) -> Self {
-        let body = Mutex::new(Some(body));
-        Self { body, length }
-    }
-}
+/// Runs the tasks of one connection, until its last handle is dropped.
+#[derive(Debug, Clone, Default)]
+struct ConnectionTasks(CancellationToken);
 
 impl Connection {
     pub(super) async fn open(
@@ -98,11 +101,14 @@ impl Connection {
         origin: Origin,
         address: Option<SocketAddr>,
         dialled_at: Duration,
+        clock: &Clock,
     ) -> hyper::Result<Self> {
-        let io = TokioIo::new(io);
-        // Not in the span of the fetch that happened to dial: the connection outlives it.
-        let (sender, driver) = if is_http2 {
-            let (sender, connection) = http2_builder()
+        let heard_ms = Arc::new(AtomicU64::new(clock.monotonic_ms()));
+        let io = TokioIo::new(OriginStream::new(io, heard_ms.clone(), clock.clone()));
+        let tasks = ConnectionTasks::default();
+        let driver = Arc::new(tasks.0.clone().drop_guard());
+        let sender = if is_http2 {
+            let (sender, connection) = http2_builder(tasks.clone())
                 .initial_connection_window_size(HTTP_CONNECTION_WINDOW_BYTES)
                 .keep_alive_interval(PING_INTERVAL)
                 .keep_alive_timeout(PING_TIMEOUT)
@@ -111,7 +117,7 @@ impl Connection {
                 .await?;
             let streams_max = Arc::new(AtomicUsize::new(connection.current_max_send_streams()));
             let published = streams_max.clone();
-            let driver = tokio::spawn(async move {
+            tasks.execute(async move {
                 let mut connection = pin!(connection);
                 _ = poll_fn(|context| {
                     published.store(connection.current_max_send_streams(), Ordering::Relaxed);
@@ -119,11 +125,17 @@ impl Connection {
                 })
                 .await;
             });
-            (Sender::Http2(sender, streams_max), driver)
+            Sender::Http2(sender, streams_max)
         } else {
-            let (sender, connection) = http1::Builder::new().handshake(io).await?;
-            let driver = tokio::spawn(async move { _ = connection.await });
-            (Sender::Http1(sender), driver)
+            // As lenient as curl and browsers. The caller gets the fields in their regular form.
+            let (sender, connection) = http1::Builder::new()
+                .allow_spaces_after_header_name_in_responses(true)
+                .allow_obsolete_multiline_headers_in_responses(true)
+                .max_headers(HEADERS_MAX)
+                .handshake(io)
+                .await?;
+            tasks.execute(async move { _ = connection.await });
+            Sender::Http1(sender)
         };
         Ok(Self {
             origin,
@@ -131,8 +143,10 @@ impl Connection {
             dialled_at,
             idle_since: dialled_at,
             has_repeated_write: false,
+            has_server_error: false,
+            heard_ms,
             sender,
-            driver: Arc::new(AbortOnDropHandle::new(driver)),
+            driver,
         })
     }
 
@@ -144,6 +158,7 @@ impl Connection {
         Some(Self {
             origin: self.origin.clone(),
             sender: Sender::Http2(sender.clone(), streams_max.clone()),
+            heard_ms: self.heard_ms.clone(),
             driver: self.driver.clone(),
             ..*self
         })
@@ -167,10 +182,14 @@ impl Connection {
         Arc::ptr_eq(&self.driver, &other.driver)
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    /// Returns false if the connection has closed, or its ping is overdue.
+    pub(super) fn is_alive(&self, now: Duration) -> bool {
         match &self.sender {
-            Sender::Http1(sender) => sender.is_closed(),
-            Sender::Http2(sender, _) => sender.is_closed(),
+            Sender::Http1(sender) => !sender.is_closed(),
+            Sender::Http2(sender, _) => {
+                let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
+                !sender.is_closed() && now.saturating_sub(heard) < SILENCE_MAX
+            }
         }
     }
 
@@ -190,7 +209,7 @@ impl Connection {
         &mut self,
         request: WireRequest,
         upload: Option<&Upload>,
-    ) -> Result<Response<Incoming>, SendError> {
+    ) -> Result<Response<CompleteBody>, SendError> {
         let mut request = request.map(Either::Left);
         if let Some(upload) = upload
             && let Some(body) = upload.body.lock().take()
@@ -205,7 +224,7 @@ impl Connection {
             Sender::Http1(sender) => sender.try_send_request(request).await,
             Sender::Http2(sender, _) => sender.try_send_request(request).await,
         };
-        sent.map_err(|mut failed| {
+        let response = sent.map_err(|mut failed| {
             let unsent = failed.take_message().map(Request::into_body);
             let is_unsent = unsent.is_some();
             if let Some((upload, Either::Right(body))) = upload.zip(unsent) {
@@ -215,15 +234,26 @@ impl Connection {
                 error: failed.into_error(),
                 is_unsent,
             }
-        })
+        })?;
+        self.has_server_error = response.status().is_server_error();
+        Ok(CompleteBody::of_response(response))
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionTasks {
+    fn execute(&self, task: F) {
+        // Not in the span of the fetch that happened to dial: the connection outlives it.
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
     }
 }
 
 /// Returns the HTTP/2 settings that HTTP and gRPC upstreams share.
-pub(crate) fn http2_builder() -> http2::Builder<TokioExecutor> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+pub(crate) fn http2_builder<E: Clone>(executor: E) -> http2::Builder<E> {
+    let mut builder = http2::Builder::new(executor);
     builder
         .timer(TokioTimer::new())
+        // A response that crosses the cancellation of its call counts as an error, for the life of the connection.
+        .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_header_list_size(HEADER_LIST_BYTES_MAX);

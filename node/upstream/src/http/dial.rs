@@ -1,4 +1,4 @@
-//! Opens connections: DNS, Happy Eyeballs (RFC 8305), proxies and TLS, within the connect timeout.
+//! Opens connections: DNS, Happy Eyeballs (RFC 8305), proxies and TLS.
 //!
 //! The request's `AddressPolicy` is checked against resolved addresses, not names. A proxy resolves
 //! names itself, so behind one only literal addresses are checked. If a Unix socket is configured,
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use holdfast_proto::v1::FailureClass;
 use holdfast_runtime::clock::Clock;
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
@@ -20,6 +20,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
     sync::Semaphore,
+    time::{Instant, timeout_at},
 };
 use tokio_rustls::TlsConnector;
 use url::Host;
@@ -48,6 +49,8 @@ pub(super) struct Dialer {
     /// Has no client certificate. Used after a redirect away from the configured origin.
     anonymous_tls: TlsConnector,
     connect_timeout: Duration,
+    /// The TLS handshake is limited only by the call's own timeout.
+    is_handshake_patient: bool,
     look_ups: Arc<Semaphore>,
     clock: Clock,
 }
@@ -84,6 +87,7 @@ impl Dialer {
             anonymous_tls: tls.clone(),
             tls,
             connect_timeout,
+            is_handshake_patient: false,
             look_ups: Arc::new(Semaphore::new(LOOK_UPS_MAX)),
             clock,
         }
@@ -101,6 +105,13 @@ impl Dialer {
         Self {
             tls: self.anonymous_tls.clone(),
             ..self.clone()
+        }
+    }
+
+    pub(super) fn with_patient_handshake(self, is_handshake_patient: bool) -> Self {
+        Self {
+            is_handshake_patient,
+            ..self
         }
     }
 
@@ -124,23 +135,29 @@ impl Dialer {
         origin: &Origin,
         policy: &AddressPolicy,
     ) -> Result<Connection, DialError> {
-        tokio::time::timeout(self.connect_timeout, Box::pin(self.connect(origin, policy)))
-            .await
-            .unwrap_or(Err(DialError::Timeout))
+        let deadline = Instant::now() + self.connect_timeout;
+        let connected = timeout_at(deadline, Box::pin(self.connect(origin, policy))).await;
+        let handshake = connected.map_err(|_| DialError::Timeout)??;
+        if self.is_handshake_patient {
+            return handshake.await;
+        }
+        let opened = timeout_at(deadline, handshake).await;
+        opened.map_err(|_| DialError::Timeout)?
     }
 
-    async fn connect(
-        &self,
-        origin: &Origin,
-        policy: &AddressPolicy,
-    ) -> Result<Connection, DialError> {
+    /// Connects, and returns the handshake that is still to be made.
+    async fn connect<'a>(
+        &'a self,
+        origin: &'a Origin,
+        policy: &'a AddressPolicy,
+    ) -> Result<BoxFuture<'a, Result<Connection, DialError>>, DialError> {
         let dialled_at = self.clock.monotonic();
         if let Some(socket) = &self.socket {
             let stream = UnixStream::connect(socket).await;
             let stream = stream.map_err(DialError::Connect)?;
-            return self
+            return Ok(self
                 .handshake(stream, origin, policy, None, dialled_at)
-                .await;
+                .boxed());
         }
         if let Some(proxy) = &self.proxy {
             let address = origin.literal_address();
@@ -152,14 +169,14 @@ impl Dialer {
                 .await
                 .map_err(ProxyError::Connect)?;
             if proxy.forwards_to(origin) {
-                return self
+                return Ok(self
                     .handshake(stream, origin, policy, address, dialled_at)
-                    .await;
+                    .boxed());
             }
             let tunnel = proxy.tunnel(stream, origin).await?;
-            return self
+            return Ok(self
                 .handshake(tunnel, origin, policy, address, dialled_at)
-                .await;
+                .boxed());
         }
         let mut addresses = self.resolve(origin).await.map_err(DialError::Resolve)?;
         addresses.retain(|address| policy.permits(*address));
@@ -167,8 +184,9 @@ impl Dialer {
             return Err(DialError::Forbidden);
         }
         let (stream, address) = open(addresses).await.map_err(DialError::Connect)?;
-        self.handshake(stream, origin, policy, Some(address), dialled_at)
-            .await
+        Ok(self
+            .handshake(stream, origin, policy, Some(address), dialled_at)
+            .boxed())
     }
 
     async fn connect_to_proxy(&self, proxy: &Proxy) -> io::Result<TcpStream> {
@@ -187,9 +205,9 @@ impl Dialer {
         address: Option<SocketAddr>,
         dialled_at: Duration,
     ) -> Result<Connection, DialError> {
-        let own = origin.clone();
+        let (own, clock) = (origin.clone(), &self.clock);
         if !origin.is_tls {
-            return Ok(Connection::open(stream, false, own, address, dialled_at).await?);
+            return Ok(Connection::open(stream, false, own, address, dialled_at, clock).await?);
         }
         let tls = if policy.is_home(origin) {
             &self.tls
@@ -201,7 +219,7 @@ impl Dialer {
             .await
             .map_err(DialError::from_tls)?;
         let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        Ok(Connection::open(stream, is_http2, own, address, dialled_at).await?)
+        Ok(Connection::open(stream, is_http2, own, address, dialled_at, clock).await?)
     }
 
     /// Resolves the origin to at least one address.

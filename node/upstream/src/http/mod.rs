@@ -14,6 +14,7 @@ pub mod auth;
 pub mod reverse;
 
 mod client;
+mod complete;
 pub(super) mod connection;
 pub(super) mod dial;
 pub mod freshness;
@@ -26,6 +27,8 @@ mod reported;
 mod request;
 mod response;
 mod spec;
+mod stream;
+mod upload;
 
 #[cfg(test)]
 mod tests;
@@ -68,6 +71,7 @@ use self::{
     reverse::ConfiguredCredentials,
 };
 pub use self::{
+    complete::CompleteBody,
     headers::is_valid_host,
     redirect::OwnListeners,
     spec::{Endpoint, EndpointRegion, HttpSpec, Unframed, Verb},
@@ -170,6 +174,9 @@ impl Http {
         let anonymous = spec.tls.anonymous().client(&shared.system_roots)?;
         let dialer = Dialer::new(tls, bounds.connect_timeout, clock.clone());
         let dialer = dialer.with_anonymous_tls(anonymous);
+        // A busy server is late with its handshake too, and giving up helps only if there is another URL.
+        let is_patient = !bounds.is_connect_timeout_explicit && spec.endpoints.len() == 1;
+        let dialer = dialer.with_patient_handshake(is_patient);
         let dialer = dialer.with_socket(spec.socket.clone());
         let dialer = dialer.with_proxy(Proxy::of(&spec, secrets)?);
         let HttpSpec {

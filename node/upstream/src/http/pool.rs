@@ -114,5 +114,5 @@ impl Pool {
 }
 
 fn is_usable(connection: &Connection, now: Duration) -> bool {
-    !connection.is_closed() && now.saturating_sub(connection.dialled_at) < AGE_MAX
+    connection.is_alive(now) && now.saturating_sub(connection.dialled_at) < AGE_MAX
 }

@@ -20,11 +20,11 @@ use crate::{
         EndpointRegion, Http,
         auth::Auth,
         client::{Client, OpenResponse},
-        connection::Upload,
         freshness::{self, ExchangeTimes},
         redirect::AddressPolicy,
         request::OriginRequest,
         response, should_fail_over,
+        upload::Upload,
     },
 };
 
@@ -73,6 +73,16 @@ pub struct OriginResponse {
     pub is_confirmation: bool,
     /// The position of the endpoint that has sent it.
     pub endpoint: usize,
+}
+
+impl OriginCall<'_> {
+    /// Returns the request's body, if that streams.
+    pub fn upload(&self) -> Option<&Upload> {
+        match &self.kind {
+            CallKind::Write { upload } => upload.as_ref(),
+            CallKind::Fetch(_) | CallKind::Pass => None,
+        }
+    }
 }
 
 impl OriginResponse {
@@ -214,7 +224,8 @@ impl Http {
         let mut headers =
             fields::end_to_end(head.headers, |name| !is_chunked || name != CONTENT_LENGTH);
         links::generalize(&mut headers, &request, base, &self.credentials);
-        let body = OriginBody::new(body, connection, client.clone(), call.idle_timeout);
+        let running = call.upload().and_then(|upload| upload.running(head.status));
+        let body = OriginBody::new(body, connection, running, client.clone(), call.idle_timeout);
         let mut response = OriginResponse {
             status: head.status,
             body: body.with_framing(is_close_delimited, &headers),

@@ -45,7 +45,7 @@ pub use self::{
         Fallback, Previous, Restriction, StoreRules, Verdict, is_answer, judged_status, withdraws,
     },
 };
-pub use super::connection::Upload;
+pub use super::upload::Upload;
 use super::{Http, refused, request::OriginRequest};
 pub use crate::bodies::BodyPermit;
 use crate::{FetchFailed, template::Refused};

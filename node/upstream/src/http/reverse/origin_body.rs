@@ -8,13 +8,14 @@ use holdfast_proto::v1::FailureClass;
 use http::{HeaderMap, header::CONTENT_TYPE};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
 
 use crate::{
     FetchFailed, body,
     http::{
+        CompleteBody,
         client::{Client, is_unexpected_eof},
         connection::Connection,
+        upload::RunningUpload,
     },
 };
 
@@ -27,9 +28,10 @@ pub type BodyStream = BoxStream<'static, Result<Bytes, FetchFailed>>;
 /// A body that returns its connection to the pool when it ends.
 pub struct OriginBody {
     buffered: VecDeque<Bytes>,
-    body: Incoming,
+    body: CompleteBody,
     /// `None` once the origin has sent all of it.
     connection: Option<Connection>,
+    upload: Option<RunningUpload>,
     client: Arc<Client>,
     idle_timeout: Duration,
     length: Option<u64>,
@@ -42,8 +44,9 @@ pub struct OriginBody {
 
 impl OriginBody {
     pub(super) fn new(
-        body: Incoming,
+        body: CompleteBody,
         connection: Connection,
+        upload: Option<RunningUpload>,
         client: Arc<Client>,
         idle_timeout: Duration,
     ) -> Self {
@@ -52,6 +55,7 @@ impl OriginBody {
             length: body.size_hint().exact(),
             body,
             connection: Some(connection),
+            upload,
             client,
             idle_timeout,
             is_close_delimited: false,
@@ -147,8 +151,17 @@ impl OriginBody {
     }
 
     fn release_if(&mut self, has_ended: bool) {
-        if let Some(connection) = self.connection.take_if(|_| has_ended) {
-            self.client.keep(connection);
-        }
+        let Some(connection) = self.connection.take_if(|_| has_ended) else {
+            return;
+        };
+        let Some(upload) = self.upload.take() else {
+            return self.client.keep(connection);
+        };
+        let (client, pause_max) = (self.client.clone(), self.idle_timeout);
+        tokio::spawn(async move {
+            if upload.finish(pause_max).await {
+                client.keep(connection);
+            }
+        });
     }
 }

@@ -11,7 +11,10 @@ use std::{
 
 use h2::Reason;
 use http::Response;
-use tokio::net::TcpListener;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+};
 use tokio_rustls::TlsAcceptor;
 use tracing::{Dispatch, subscriber::DefaultGuard};
 use tracing_subscriber::util::SubscriberInitExt;
@@ -29,6 +32,8 @@ enum Way {
     Close,
     /// It stays open, without a response.
     Hold,
+    /// Half of the body is followed by a reset with NO_ERROR.
+    Cut,
 }
 
 const STREAMS_MAX: usize = 30;
@@ -78,6 +83,16 @@ impl Http2 {
                             Way::Fail => respond.send_reset(Reason::INTERNAL_ERROR),
                             Way::Close => return None,
                             Way::Hold => held.push(respond),
+                            Way::Cut => {
+                                let mut body =
+                                    respond.send_response(Response::new(()), false).ok()?;
+                                body.send_data("by ".into(), false).ok()?;
+                                // A reset would discard the frames that are not sent yet.
+                                tokio::spawn(async move {
+                                    tokio::time::sleep(Duration::from_millis(50)).await;
+                                    body.send_reset(Reason::NO_ERROR);
+                                });
+                            }
                         }
                     }
                     Some(())
@@ -159,6 +174,61 @@ async fn refused_stream_retries_but_failed_stream_does_not() {
     let http = origin.client(&[], Secrets::default());
     assert_eq!(fetch(&http).await, Err(FailureClass::Incomplete));
     assert_eq!(origin.counts().1, 1);
+}
+
+#[tokio::test]
+async fn body_without_end_stream_is_incomplete() {
+    let origin = Http2::start(&[Way::Cut]).await;
+    let http = origin.client(&[], Secrets::default());
+    assert_eq!(fetch(&http).await, Err(FailureClass::Incomplete));
+    assert_eq!(fetch(&http).await.unwrap(), "by http/2");
+}
+
+#[tokio::test]
+async fn silent_connection_takes_no_new_fetch_but_keeps_its_own() {
+    let origin = Http2::start(&[Way::Answer, Way::Hold]).await;
+    let http = origin.client(&[], Secrets::default());
+    fetch(&http).await.unwrap();
+    let mut held = Box::pin(fetch(&http));
+    while origin.counts().1 < 2 {
+        let ended = tokio::time::timeout(Duration::from_millis(1), &mut held).await;
+        assert!(ended.is_err(), "{ended:?}");
+    }
+    http.clock.advance(Duration::from_secs(10));
+    assert_eq!(fetch(&http).await.unwrap(), "by http/2");
+    assert_eq!(origin.counts(), (2, 3));
+    assert!(futures::poll!(held).is_pending());
+}
+
+#[tokio::test]
+async fn late_handshake_fails_only_under_an_explicit_timeout() {
+    let origin = Http2::start(&[]).await;
+    let busy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!(
+        "https://localhost:{}/{{key}}",
+        busy.local_addr().unwrap().port()
+    );
+    let timeout = Duration::from_millis(500);
+    tokio::spawn(async move {
+        while let Ok((mut caller, _)) = busy.accept().await {
+            tokio::time::sleep(2 * timeout).await;
+            let mut server = TcpStream::connect(("127.0.0.1", origin.port))
+                .await
+                .unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut caller, &mut server).await });
+        }
+    });
+    for (is_explicit, expected) in [
+        (false, Ok("by http/2".into())),
+        (true, Err(FailureClass::Connect)),
+    ] {
+        let mut spec = spec(&url, &[]);
+        spec.tls = trusting(Some(own_root()));
+        spec.bounds.connect_timeout = timeout;
+        spec.bounds.is_connect_timeout_explicit = is_explicit;
+        let http = built(spec, &Arc::default()).unwrap();
+        assert_eq!(fetch(&http).await, expected);
+    }
 }
 
 /// All that anybody logs in this thread, as text.
