@@ -13,6 +13,7 @@ pub(crate) mod dev;
 mod offline;
 mod process;
 mod reload;
+mod token;
 
 use std::{convert::Infallible, io::Write as _, time::Duration};
 
@@ -68,6 +69,8 @@ enum Command {
     Recover(offline::Recover),
     /// Let a superseded voter set its data aside and join the recovered cluster
     Rejoin(DataDir),
+    /// Put a random token into a Kubernetes Secret, unless it has one. The Helm chart runs this
+    CreateToken(token::CreateToken),
 }
 
 /// The reason a running node stops.
@@ -122,6 +125,7 @@ pub fn main_with(companion: Companion) -> ! {
         Some(Command::Reshard(arguments)) => offline::reshard::run(&arguments),
         Some(Command::Recover(arguments)) => offline::recover(&arguments),
         Some(Command::Rejoin(data_dir)) => offline::rejoin(&data_dir),
+        Some(Command::CreateToken(arguments)) => with_runtime(token::run(arguments)),
     };
     match ended {
         Ok(()) => exit(0),
