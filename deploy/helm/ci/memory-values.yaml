@@ -1,4 +1,4 @@
-# A small cluster without volumes, for a test environment.
+# A small cluster without volumes or authentication, for a test environment.
 replicaCount: 1
 persistence: {enabled: false}
 probes: {type: grpc}
@@ -8,3 +8,4 @@ config:
   cluster: {shards: 4}
   memory: {max_bytes: 256MiB}
   storage: {log_keep_entries: 1000000}
+token: {enabled: false}

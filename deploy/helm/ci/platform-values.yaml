@@ -1,6 +1,6 @@
 # A subchart on OpenShift, with IPv6, a service mesh and a sidecar.
 enabled: true
-image: {registry: ""}
+image: {registry: "", repository: platform/holdfast}
 region: "1"
 commonAnnotations: {example.com/owner: platform}
 podAnnotations: {linkerd.io/inject: enabled}

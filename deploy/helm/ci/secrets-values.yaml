@@ -3,6 +3,7 @@ replicaCount: 5
 tls:
   source: secrets
   secrets: {client: cache-client, peer: cache-peer, operator: cache-operator}
+token: {existingSecret: cache-tokens}
 secrets:
   jobs_token: {name: cache-tokens, key: jobs}
   jobs_token_next: {name: cache-tokens, key: jobs-next}

@@ -13,4 +13,4 @@ annotations:
     - The first chart
   artifacthub.io/images: |
     - name: holdfast
-      image: ghcr.io/holdfast/holdfast:0.2.0
+      image: set-image-registry.invalid/holdfast:0.2.0

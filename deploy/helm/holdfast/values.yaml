@@ -1,4 +1,4 @@
-# The defaults install three voters without TLS or authentication, open to the pod network.
+# The defaults install three voters that require a generated token, without TLS. Set `image` to your own.
 # Unknown and conflicting values are rejected.
 
 # Read only by a parent chart, for `condition: holdfast.enabled`.
@@ -68,11 +68,20 @@ checks:
 #     profiles_token: {name: upstream-credentials, key: profiles}
 secrets: {}
 
+# A token with all permissions, for hooks, backups and your first clients. Define other clients in `config.auth`.
+token:
+  # auto: true for a new release, while an installed one keeps what it has. Argo CD and `helm template` cannot see an
+  # installed release, so there it means true.
+  # false, without TLS or `config.auth`: anything in the pod network can read and write all data.
+  enabled: auto
+  # A Secret with the key `token`. Default: a Job creates the Secret FULLNAME-token, which outlives the release.
+  existingSecret: ""
+
 tls:
-  # none: no TLS; anything in the pod network can read and write.
+  # none: no TLS.
   # certManager: cert-manager issues all certificates.
   # secrets: use existing certificates.
-  # With TLS, clients need credentials (`config.auth`). The chart defines one client, `operator`.
+  # With TLS, clients always need credentials. The chart's jobs use the certificate of the client `operator`.
   source: none
   # Issuer for `source: certManager`. Without a name, the chart creates a CA for this release.
   issuerRef:
@@ -129,7 +138,7 @@ podSecurityContext: {}
 # The same for the containers: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
 securityContext: {}
 
-# Holdfast does not call the Kubernetes API, so the account needs no permissions, except those that `zoneLookup` adds.
+# The nodes do not call the Kubernetes API, so the account needs no permissions, except those that `zoneLookup` adds.
 serviceAccount:
   create: false
   # Default: the release's full name if it is created, otherwise the namespace's default account.
@@ -147,7 +156,7 @@ hostAliases: []
 terminationGracePeriodSeconds: 60
 updateStrategy: {}
 
-# Pods of hooks, `helm test`, backup, restore and recovery. Restore and recovery use the node's `resources`.
+# Pods of hooks, `helm test`, the token, backup, restore and recovery. Restore and recovery use the node's `resources`.
 jobs:
   podAnnotations: {}
   podLabels: {}
@@ -157,6 +166,8 @@ jobs:
 # The Service that applications connect to. It also has the port of each entry in `config.proxies`.
 service:
   type: ClusterIP
+  # Allows NodePort or LoadBalancer without authentication. Anyone who reaches it can read and write all data.
+  allowUnauthenticated: false
   annotations: {}
   # Also serve the Redis protocol, on port 6379. Sentinel and cluster clients are sent to the pods' own names, so with
   # `externalAccess` each pod's Service has this port too.
@@ -187,7 +198,7 @@ ingress:
   hosts: []
   #   tls: [{secretName: cache-ingress, hosts: [cache.example.com]}]
   tls: []
-  # Allows an Ingress without authentication (`config.auth`). Anyone who gets through it can read and write all data.
+  # Allows an Ingress without authentication. Anyone who gets through it can read and write all data.
   allowUnauthenticated: false
 
 # The IP address that nodes listen on. Default: "::" if `service` asks for IPv6 or dual-stack, otherwise 0.0.0.0.
@@ -234,6 +245,7 @@ probes:
   startup: {periodSeconds: 10, failureThreshold: 90}
   # Does not depend on a leader, a quorum or an upstream, because a restart would not restore them.
   liveness: {periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6}
+  # Before Kubernetes 1.34, `initialDelaySeconds` is at least 30, which paces a rolling restart.
   readiness: {periodSeconds: 5, timeoutSeconds: 3, failureThreshold: 2}
 
 # serviceMonitor and prometheusRule need the Prometheus operator. Set `labels` to match the selectors of your Prometheus
@@ -261,10 +273,11 @@ metrics:
     enabled: false
     labels: {grafana_dashboard: "1"}
 
+# In a checkout, these two are placeholders, which the chart never pulls. A released chart names its own image.
 image:
   registry: ghcr.io
   repository: holdfast/holdfast
-  # Default: the chart's appVersion. The image must be of release 0.1.4 or later.
+  # Default: the chart's appVersion. The image must be of release 0.1.4 or later, and 0.2.0 to generate the token.
   tag: ""
   # sha256:...; overrides the tag.
   digest: ""

@@ -1,20 +1,26 @@
-"""An application pod that calls the REST API with curl, and never retries."""
+"""An application pod that calls the REST API with curl, and never retries.
+
+It sends the release's token, if there is one, except over TLS. It reads the token only once, so every scenario fails if
+the token changes.
+"""
 
 import base64
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 
 from .namespace import Namespace, until
 
 POD = "caller"
 SERVICE = "http://holdfast:7400"
+TOKEN_SECRET = "holdfast-token"
 
 # Writes a new key and reads an old one, each on a new connection, until /scratch/stop exists.
 TRAFFIC = """
-    call() { curl --silent --max-time 30 --output /scratch/body --write-out '%{http_code}' "$@"; }
+    auth=$2
+    call() { curl --silent --max-time 30 --header "$auth" --output /scratch/body --write-out '%{http_code}' "$@"; }
     log() { case $3 in 2*) echo "$1 $2 $3" ;; *) echo "$1 $2 $3 $(cat /scratch/body)" ;; esac; }
     n=0
     until [ -e /scratch/stop ]; do
@@ -27,16 +33,17 @@ TRAFFIC = """
 
 # Reads on one kept-alive connection. Logs the status, the connections opened, and the `Connection` header.
 POOLED = """
-    curl --silent --max-time 30 --rate 10/s "$1/v1/kv/steady#[1-99999]" >/dev/null 2>/scratch/pooled \\
+    curl --silent --max-time 30 --rate 10/s --header "$2" "$1/v1/kv/steady#[1-99999]" >/dev/null 2>/scratch/pooled \\
         --write-out '%{stderr}%{http_code} %{num_connects} %header{connection}\\n' &
     echo $!
 """
 
 
-@dataclass(frozen=True)
+@dataclass
 class Caller:
     namespace: Namespace
     image: str
+    _token: str = field(default="", init=False)
 
     def start(self) -> None:
         container = {
@@ -67,9 +74,18 @@ class Caller:
             self.shell('printf %s "$2" >"$1"', f"{prefix}.{file}", base64.b64decode(content).decode())
         return ["--cacert", f"{prefix}.ca.crt", "--cert", f"{prefix}.tls.crt", "--key", f"{prefix}.tls.key"]
 
-    def curl(self, url: str, *options: str) -> tuple[int, str]:
+    def authorization(self) -> str:
+        """Returns the header with the token. Without a value, curl does not send it."""
+        if not self._token:
+            output = "--output=go-template={{.data.token | base64decode}}"
+            self._token = self.namespace.kubectl("get", "secret", TOKEN_SECRET, "--ignore-not-found", output)
+        return f"Authorization: Bearer {self._token}" if self._token else "Authorization:"
+
+    def curl(self, url: str, *options: str, anonymous: bool = False) -> tuple[int, str]:
         """Returns the response's status and body. Raises `CommandError` if there is no response."""
         fixed = ["--silent", "--show-error", "--max-time", "30", "--write-out", "%{http_code}"]
+        if url.startswith("http://") and not anonymous:
+            fixed += ["--header", self.authorization()]
         output = self.namespace.kubectl("exec", POD, "--", "curl", url, *options, *fixed)
         return int(output[-3:]), output[:-3]
 
@@ -96,7 +112,8 @@ class Caller:
         A response that contains `expected_error` does not count as a failure.
         """
         self.put("steady", "value")
-        self.shell('(sh -c "$1" sh "$2" >/scratch/log; : >/scratch/done) >/dev/null 2>&1 &', TRAFFIC, SERVICE)
+        in_background = '(sh -c "$1" sh "$2" "$3" >/scratch/log; : >/scratch/done) >/dev/null 2>&1 &'
+        self.shell(in_background, TRAFFIC, SERVICE, self.authorization())
         self._wait_for_requests(20)
         yield
         self._wait_for_requests(len(self._requests()) + 20)
@@ -123,7 +140,7 @@ class Caller:
             return [line.split(" ") for line in self.shell("cat /scratch/pooled").split("\n")[:-1]]
 
         self.put("steady", "value")
-        pid = self.shell(POOLED, SERVICE).strip()
+        pid = self.shell(POOLED, SERVICE, self.authorization()).strip()
         until("the pooled connection is in use", lambda: len(responses()) >= 20)
         yield
         self.shell('kill "$1"', pid)

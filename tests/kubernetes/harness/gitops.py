@@ -8,7 +8,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
-from .release import CHART, NAME, Release
+from .release import Release
 
 
 class SyncRefusedError(Exception):
@@ -39,7 +39,7 @@ class Application:
 
     def _render(self, values: dict[str, object]) -> list[Any]:
         namespace = self.release.namespace
-        text = namespace.helm("template", NAME, str(CHART), "--values=-", stdin=json.dumps(values))
+        text = self.release.render(json.dumps(values))
         convert = ["create", "--dry-run=client", "--filename=-", '--output=jsonpath={@}{"\\n"}']
         return [json.loads(line) for line in namespace.kubectl(*convert, stdin=text).splitlines()]
 

@@ -47,6 +47,10 @@ class Release:
         """Changes `values` and keeps the others. Waits for the hooks, but not for the pods."""
         self._helm("upgrade", CHART, values, "--reuse-values", *options)
 
+    def upgrade_to(self, **values: object) -> None:
+        """Replaces all values, as `helm upgrade` does without --reuse-values."""
+        self._helm("upgrade", CHART, self.defaults() | values)
+
     def rollback(self, revision: int) -> None:
         """Waits for the hook, but not for the pods."""
         self.namespace.helm("rollback", NAME, str(revision), f"--timeout={TIMEOUT_SECONDS}s")
@@ -54,7 +58,13 @@ class Release:
     def template(self, *options: str) -> str:
         """Renders the release's values without access to the cluster."""
         values = self.namespace.helm("get", "values", NAME, "--output=json")
-        return self.namespace.helm("template", NAME, str(CHART), "--values=-", "--no-hooks", *options, stdin=values)
+        return self.render(values, "--no-hooks", *options)
+
+    def render(self, values: str, *options: str) -> str:
+        """Renders as Argo CD does, which tells Helm the cluster's version and kinds, but none of its objects."""
+        version = json.loads(self.namespace.kubectl("version", "--output=json"))["serverVersion"]["gitVersion"]
+        cluster = [f"--kube-version={version}", "--api-versions=v1/Secret"]
+        return self.namespace.helm("template", NAME, str(CHART), "--values=-", *cluster, *options, stdin=values)
 
     def forget_refused_rollback(self) -> None:
         self.namespace.kubectl("delete", "secret", f"--selector=owner=helm,name={NAME},status=pending-rollback")

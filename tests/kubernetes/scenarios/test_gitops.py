@@ -1,7 +1,7 @@
 """Syncs with pruning, in which a revert is just another sync."""
 
 import pytest
-from harness.caller import Caller
+from harness.caller import SERVICE, Caller
 from harness.gitops import Application, SyncRefusedError
 from harness.release import Release
 
@@ -12,6 +12,7 @@ def test_pruning_sync_keeps_the_backups_and_the_restored_data(release: Release, 
     backup = {"enabled": True, "schedule": "0 0 29 2 *", "size": "1Gi"}
     application.sync(replicaCount=1, backup=backup)
     caller.put("greeting", "hello")
+    assert caller.curl(f"{SERVICE}/v1/kv/greeting", anonymous=True)[0] == 401
     namespace.kubectl("create", "job", "save", "--from=cronjob/holdfast-backup")
     release.wait_for_job("save")
 
@@ -23,6 +24,7 @@ def test_pruning_sync_keeps_the_backups_and_the_restored_data(release: Release, 
     application.sync(replicaCount=1, restore={"snapshot": "latest.snap"})
     release.wait_for_job("holdfast-restore")
     application.sync(replicaCount=1)
+    assert "already has a token" in release.wait_for_job("holdfast-create-token")
     assert "holdfast-restore" not in namespace.kubectl("get", "jobs", "--output=name")
     assert "deletionTimestamp" not in namespace.get("pvc", "data-holdfast-0")["metadata"]
     assert caller.get("greeting") == "hello"

@@ -15,12 +15,12 @@ WRITE = """
     n=0
     while [ $((n += 1)) -le "$1" ]; do head -c "$2" /dev/urandom >$n; done
     sha256sum [0-9]* >sums
-    curl --silent --show-error --fail --fail-early --upload-file "$3" "$4/v1/kv/big/"
+    curl --silent --show-error --fail --fail-early --header "$5" --upload-file "$3" "$4/v1/kv/big/"
 """
 CHECK = """
     cd /scratch
-    curl --silent --show-error --fail --fail-early --create-dirs --output 'read/#1' "$2/v1/kv/big/$1" &&
-        cd read && sha256sum -c ../sums
+    curl --silent --show-error --fail --fail-early --header "$3" --create-dirs --output 'read/#1' \\
+        "$2/v1/kv/big/$1" && cd read && sha256sum -c ../sums
 """
 
 
@@ -31,7 +31,7 @@ def test_default_release_grows_beyond_one_volume(release: Release, caller: Calle
     backup = {"enabled": True, "schedule": "0 0 29 2 *", "size": "1Gi"}
     release.install(backup=backup, config={"policy_defaults": {"eviction": "all"}})
     caller.wait_for_service()
-    caller.shell(WRITE, str(KEYS), str(VALUE_BYTES), RANGE, SERVICE)
+    caller.shell(WRITE, str(KEYS), str(VALUE_BYTES), RANGE, SERVICE, caller.authorization())
     namespace.kubectl("create", "job", "save", "--from=cronjob/holdfast-backup")
     release.wait_for_job("save")
 
@@ -57,4 +57,4 @@ def test_default_release_grows_beyond_one_volume(release: Release, caller: Calle
     claims = namespace.get("pvc", "--selector=app.kubernetes.io/name=holdfast")["items"]
     assert [claim["status"]["capacity"]["storage"] for claim in claims] == [f"{VOLUME_MIB}Mi"] * 9
     caller.put("greeting", "grown")
-    assert caller.shell(CHECK, RANGE, SERVICE).count(": OK") == KEYS
+    assert caller.shell(CHECK, RANGE, SERVICE, caller.authorization()).count(": OK") == KEYS

@@ -56,7 +56,7 @@ def test_rollback_with_placement_moves_replicas_first(release: Release, caller: 
 
 
 def test_rollback_across_an_authentication_change_deletes_no_voter(release: Release) -> None:
-    release.install(replicaCount=1)
+    release.install(replicaCount=1, token={"enabled": False})
     release.upgrade(replicaCount=3)
     release.wait_for_rollout()
     release.wait_for_members(voters=3)

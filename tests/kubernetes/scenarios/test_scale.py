@@ -29,7 +29,10 @@ def test_scaling_from_three_to_five_and_back_restarts_no_pod_and_loses_no_write(
 
 
 def test_scaling_with_the_image_of_the_latest_release(release: Release) -> None:
-    release.install(replicaCount=1, image=image_values(os.environ["HOLDFAST_EARLIER_IMAGE"]))
+    # That image cannot generate a token.
+    release.namespace.create("Secret", "own", stringData={"token": "a-token-of-the-operator"})
+    image = image_values(os.environ["HOLDFAST_EARLIER_IMAGE"])
+    release.install(replicaCount=1, image=image, token={"existingSecret": "own"})
     release.upgrade(replicaCount=3)
     release.wait_for_rollout()
     release.wait_for_members(voters=3)

@@ -8,6 +8,7 @@ import time
 from pathlib import PurePosixPath
 
 import pytest
+from harness.caller import SERVICE
 from harness.namespace import CommandError, until
 from harness.release import CHART, ROOT, image_values
 
@@ -48,11 +49,12 @@ def test_upgrade_from_the_latest_release(release, caller, earlier_chart, earlier
     release.wait_for_members(voters=3, learners=1)
     members, before = release.member_ids(), release.pod_ids()
     with caller.traffic():
-        release.upgrade(image=image_values(release.image))
+        release.upgrade_to(learners=learners)
         release.wait_for_rollout()
         release.wait_for_members(voters=3, learners=1)
     assert set(release.pod_ids().values()).isdisjoint(before.values())
     assert release.member_ids() == members
+    assert caller.curl(f"{SERVICE}/v1/kv/steady", anonymous=True) == (200, "value")
     release.test()
 
 

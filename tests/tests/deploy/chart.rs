@@ -311,8 +311,12 @@ fn wrong_values_are_refused_with_a_reason() {
             "has no proxy `b`",
         ),
         (
-            "ingress.enabled=true,ingress.hosts[0].host=a",
-            "set config.auth",
+            "token.enabled=false,token.existingSecret=a",
+            "conflicts with token.enabled=false",
+        ),
+        (
+            "secrets.release_token.name=a,secrets.release_token.key=b",
+            "`release_token` is set by the chart",
         ),
         (
             "metrics.serviceMonitor.enabled=true,metrics.serviceMonitor.scrapeTimeout=1m",

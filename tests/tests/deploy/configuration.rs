@@ -263,6 +263,8 @@ fn hook_rejects_typos_but_not_secrets_that_follow() {
     run_hook(&[UPGRADE], &[]).unwrap();
     run_hook(&[UPGRADE], &peer).unwrap();
     run_hook(&[], &secret).unwrap();
+    let before_the_token = run_hook(&[UPGRADE], &["secrets/holdfast-token/token"]).unwrap();
+    assert!(!before_the_token.contains("pending"), "{before_the_token}");
 
     let missing_secret = run_hook(&[UPGRADE], &secret).unwrap_err();
     assert!(missing_secret.contains(secret[0]), "{missing_secret}");
@@ -312,7 +314,10 @@ fn only_restart_settings_roll_the_pods() {
     };
     let before = pods("region=");
     for (section, change) in CHANGES {
-        let needs_restart = restarts.contains(&format!("\"`{section}`\","));
+        let (key, _) = change["config.".len()..].split_once('=').unwrap();
+        let needs_restart = [section, key]
+            .iter()
+            .any(|name| restarts.contains(&format!("\"`{name}`\",")));
         assert_eq!(
             pods(change) != before,
             needs_restart,
@@ -320,6 +325,7 @@ fn only_restart_settings_roll_the_pods() {
         );
     }
     assert_eq!(pods("config.storage.max_bytes=9GiB"), before);
+    assert_eq!(pods("config.security.allowed_hosts={a}"), before);
 }
 
 #[test]

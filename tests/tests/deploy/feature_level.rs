@@ -37,6 +37,7 @@ fn file<'a>(pod: &Pod<'_>, installed: &'a Rendered) -> Option<&'a str> {
 fn servers(rendered: &Rendered) -> Vec<Pod<'_>> {
     let mut pods = pods(rendered);
     pods.retain(|pod| pod.container()["command"][0] == "holdfastd");
+    pods.retain(|pod| pod.container()["args"][0] != "create-token");
     pods
 }
 

@@ -290,13 +290,13 @@ fn admin_port_stays_open_for_an_unlisted_scraper() {
 fn platform_values_reach_the_pods() {
     let rendered = Rendered::new("platform", &["--set=podSecurityContext.fsGroup=1000680000"]);
     let pods = pods(&rendered);
-    assert_eq!(pods.len(), 6, "nodes, three hooks, the test and the backup");
+    assert_eq!(pods.len(), 7, "nodes, three hooks, token, test and backup");
     for pod in &pods {
         let (name, container) = (pod.name(), pod.container());
         let context = &pod.spec["securityContext"];
         assert_eq!(context["fsGroup"], 1_000_680_000, "{name}");
         assert!(context.get("runAsUser").is_none(), "{name}");
-        assert!(text(&container["image"]).starts_with("holdfast/"), "{name}");
+        assert!(text(&container["image"]).starts_with("platform/"), "{name}");
         // Helm 4 rejects a variable that is listed twice.
         let variables = list(&container["env"]);
         let names: BTreeSet<&str> = variables.iter().map(|one| text(&one["name"])).collect();

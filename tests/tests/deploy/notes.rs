@@ -11,9 +11,11 @@ use crate::{
     chart::{RELEASE, RENDERED, Rendered, values},
 };
 
+const IMAGE: &str = "--set=image.repository=owner/holdfast";
+
 /// Returns the notes of an install with these values.
 fn notes(server: &ApiServer, case: &str) -> String {
-    let printed = server.dry_run("install", &[&values(case)]);
+    let printed = server.dry_run("install", &[&values(case), IMAGE]);
     let printed = printed.unwrap_or_else(|error| panic!("{case}: {error}"));
     let (_, notes) = printed.split_once("\nNOTES:\n").unwrap();
     notes.to_owned()
@@ -67,7 +69,11 @@ fn the_lines_that_an_install_prints_work() {
         for line in commands {
             assert!(works(rendered, line), "{}: {line}", rendered.name);
         }
-        let is_open = !rendered.text.contains("/tls/peer/tls.key");
+        let is_open = !rendered.text.contains("\n    auth:\n");
+        let reads_token = notes.contains(".data.token | base64decode");
+        let has_token = rendered.text.contains("release_token");
+        assert_eq!(reads_token, has_token, "{}: {notes}", rendered.name);
+        assert!(!notes.contains("no Secret `holdfast-token`"), "{notes}");
         assert_eq!(
             notes.contains("!! OPEN"),
             is_open,
@@ -84,7 +90,7 @@ fn install_notes_report_missing_secrets() {
         json!({"kind": "Secret", "metadata": {"name": "cache-tokens"}, "data": {"jobs": "eA=="}});
     let notes = notes(&ApiServer::start(vec![secret]), "secrets");
     for expected in [
-        "!! MISSING: the Secret `cache-tokens` has no jobs-next.",
+        "!! MISSING: the Secret `cache-tokens` has no jobs-next, token.",
         "!! MISSING: there is no Secret `upstreams`.",
         "create secret generic upstreams --from-file=orders=FILE",
     ] {
@@ -106,27 +112,7 @@ fn restricting_clients_without_monitoring_warns() {
     let server = ApiServer::start(Vec::new());
     let clients = "--set=networkPolicy.clients[0].podSelector.matchLabels.app=web";
     for (case, warning) in [("production", "!! ADMIN PORT"), ("default", "!! METRICS")] {
-        let printed = server.dry_run("install", &[&values(case), clients]);
+        let printed = server.dry_run("install", &[&values(case), IMAGE, clients]);
         assert!(printed.unwrap().contains(warning), "{case}");
-    }
-}
-
-#[test]
-#[ignore = "needs helm"]
-fn placeholder_image_warns() {
-    let server = ApiServer::start(Vec::new());
-    for (image, warns) in [
-        ("image.tag=", true),
-        ("image.tag=0.1.4", true),
-        (
-            "image.registry=,image.repository=ghcr.io/holdfast/holdfast",
-            true,
-        ),
-        ("image.repository=owner/holdfast", false),
-        ("image.repository=holdfast/holdfast-fork", false),
-        ("global.imageRegistry=localhost:5000", false),
-    ] {
-        let printed = server.dry_run("install", &["--set", image]).unwrap();
-        assert_eq!(printed.contains("!! IMAGE"), warns, "{image}");
     }
 }

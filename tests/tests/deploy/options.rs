@@ -3,8 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::{
+    api_server::ApiServer,
     chart::Rendered,
-    manifests::{list, text},
+    manifests::{list, pods, text},
 };
 
 /// Returns the claim template, and the claims for a restore and for backups.
@@ -61,9 +62,10 @@ fn ingress_routes_to_the_client_port_by_default() {
     let ingress =
         "--set=ingress.enabled=true,ingress.hosts[0].host=a,ingress.hosts[0].paths[0].path=/v1";
     for access in [
-        "--set=tls.source=certManager",
-        "--set=config.auth.public.read={a}",
-        "--set=ingress.allowUnauthenticated=true",
+        "--set=token.enabled=auto",
+        "--set=token.enabled=false,tls.source=certManager",
+        "--set=token.enabled=false,config.auth.public.read={a}",
+        "--set=token.enabled=false,ingress.allowUnauthenticated=true",
     ] {
         let rendered = Rendered::new("default", &[ingress, access]);
         let rules = &rendered.of("Ingress").next().unwrap()["spec"]["rules"];
@@ -129,4 +131,67 @@ fn rules_record_whether_the_release_is_meant_to_run() {
             scraped["relabelings"][0]["replacement"]
         );
     }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn foreign_image_is_never_run() {
+    let new_namespace = ApiServer::start(Vec::new());
+    let ca = json!({"kind": "ConfigMap", "metadata": {"name": "kube-root-ca.crt"}});
+    let namespace = ApiServer::start(vec![ca]);
+    for (image, is_foreign) in [
+        ("image.tag=", true),
+        ("image.tag=0.1.4", true),
+        ("image.registry=", true),
+        ("global.imageRegistry=docker.io", true),
+        (
+            "image.registry=,image.repository=ghcr.io/holdfast/holdfast",
+            true,
+        ),
+        ("image.pullPolicy=Never", false),
+        ("image.repository=owner/holdfast", false),
+        ("image.repository=holdfast/holdfast-fork", false),
+        ("global.imageRegistry=localhost:5000", false),
+    ] {
+        for pod in pods(&Rendered::new("production", &["--set", image])) {
+            let name = text(&pod.container()["image"]);
+            assert_eq!(name.contains(".invalid/"), is_foreign, "{image}: {name}");
+        }
+        for outcome in [
+            new_namespace.dry_run("install", &["--set", image]),
+            namespace.dry_run("template", &["--is-upgrade", "--set", image]),
+        ] {
+            let is_refused = outcome.map_err(|error| error.contains("set image.registry"));
+            assert_eq!(is_refused.err(), is_foreign.then_some(true), "{image}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs helm"]
+fn readiness_paces_a_rollout_where_kubernetes_may_not() {
+    let delay = |arguments: &[&str]| {
+        let rendered = Rendered::new("default", arguments);
+        let spec = &rendered.of("StatefulSet").next().unwrap()["spec"];
+        assert_eq!(spec["minReadySeconds"], 30);
+        spec["template"]["spec"]["containers"][0]["readinessProbe"]["initialDelaySeconds"].as_u64()
+    };
+    let cluster = [
+        "--api-versions=v1/Secret",
+        "--set=image.repository=owner/holdfast",
+    ];
+    for (version, own, expected) in [
+        ("v1.29.0", "null", Some(30)),
+        ("v1.33.4-eks-1", "5", Some(30)),
+        ("v1.33.4", "45", Some(45)),
+        ("v1.34.0-gke.1", "null", None),
+        ("v1.35.0", "5", Some(5)),
+    ] {
+        let mut arguments = Vec::from(cluster);
+        let set = format!("--set=probes.readiness.initialDelaySeconds={own}");
+        arguments.extend(["--kube-version", version]);
+        arguments.extend((own != "null").then_some(&*set));
+        assert_eq!(delay(&arguments), expected, "{version}");
+    }
+    assert_eq!(delay(&["--kube-version=1.35.0"]), Some(30), "no cluster");
 }

@@ -16,7 +16,7 @@ use crate::{
 const LEARNERS: &str = "learners[0].region=us,learners[0].replicaCount=2";
 
 /// Renders an upgrade from one `--set` to another.
-fn upgrade(from: &str, to: &str) -> Result<Rendered, String> {
+pub(super) fn upgrade(from: &str, to: &str) -> Result<Rendered, String> {
     upgrade_edited(from, |_| {}, to)
 }
 

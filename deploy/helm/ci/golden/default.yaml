@@ -49,6 +49,17 @@ spec:
       app.kubernetes.io/instance: holdfast
       app.kubernetes.io/component: voters
 ---
+# Source: holdfast/templates/token.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: holdfast-create-token
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+automountServiceAccountToken: false
+---
 # Source: holdfast/templates/config.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -62,16 +73,54 @@ metadata:
     helm.sh/chart: holdfast-VERSION
 data:
   holdfastd.yaml: |
+    auth:
+      clients:
+        release_token:
+          admin: true
+          read:
+          - '*'
+          tokens:
+          - release_token
+          write:
+          - '*'
     cluster:
       discover:
       - holdfast-headless.cache.svc:7401
       expect: 3
     drain:
       endpoints_lag: 5s
+    secrets:
+      release_token:
+        file: /secrets/holdfast-token/token
     security:
       insecure: true
     version: 2
   max-feature-level-HASH: "none"
+---
+# Source: holdfast/templates/token.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: holdfast-create-token
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: [holdfast-token], verbs: [get, create, patch]}
+---
+# Source: holdfast/templates/token.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: holdfast-create-token
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: holdfast-create-token}
+subjects:
+  - {kind: ServiceAccount, name: holdfast-create-token, namespace: "cache"}
 ---
 # Source: holdfast/templates/services.yaml
 # Peer discovery and Prometheus scraping. Includes pods that are not ready.
@@ -188,7 +237,7 @@ spec:
         whenUnsatisfiable: ScheduleAnyway
       containers:
         - name: holdfastd
-          image: ghcr.io/holdfast/holdfast:VERSION
+          image: set-image-registry.invalid/holdfast:VERSION
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -222,6 +271,8 @@ spec:
               value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
             - name: HOLDFAST__ADVERTISE__PEER
               value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+            - name: HOLDFAST_TOKEN_FILE
+              value: /secrets/holdfast-token/token
           ports:
             - {name: client, containerPort: 7400}
             - {name: peer, containerPort: 7401}
@@ -238,6 +289,7 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: admin, scheme: HTTP}
             failureThreshold: 2
+            initialDelaySeconds: 30
             periodSeconds: 5
             timeoutSeconds: 3
           resources:
@@ -250,9 +302,12 @@ spec:
             - {name: data, mountPath: /var/lib/holdfast}
             # Only directory mounts follow changes to a ConfigMap or Secret.
             - {name: config, mountPath: /etc/holdfast, readOnly: true}
+            - {name: secret-0, mountPath: /secrets/holdfast-token, readOnly: true}
       volumes:
         - name: config
           configMap: {name: holdfast}
+        - name: secret-0
+          secret: {secretName: holdfast-token, defaultMode: 0440}
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     # Stopping the nodes scales to zero, and must keep the volumes.
@@ -267,6 +322,65 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 10Gi}}
+---
+# Source: holdfast/templates/token.yaml
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: holdfast-create-token-6bd799
+  labels:
+    app.kubernetes.io/version: "VERSION"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: holdfast-VERSION
+spec:
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: create-token
+        app.kubernetes.io/instance: holdfast
+      annotations:
+        linkerd.io/inject: disabled
+        sidecar.istio.io/inject: "false"
+    spec:
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: holdfast-create-token
+      containers:
+        - name: holdfastd
+          image: set-image-registry.invalid/holdfast:VERSION
+          imagePullPolicy: IfNotPresent
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          command: [holdfastd]
+          args: [create-token, holdfast-token, --namespace=cache]
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            limits:
+              memory: 128Mi
+            requests:
+              cpu: 10m
+              memory: 32Mi
+          volumeMounts:
+            - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+      volumes:
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 600}
+              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
 ---
 # Source: holdfast/templates/checks/config.yaml
 apiVersion: v1
@@ -283,12 +397,25 @@ metadata:
     helm.sh/hook-weight: "-1"
 data:
   holdfastd.yaml: |
+    auth:
+      clients:
+        release_token:
+          admin: true
+          read:
+          - '*'
+          tokens:
+          - release_token
+          write:
+          - '*'
     cluster:
       discover:
       - holdfast-headless.cache.svc:7401
       expect: 3
     drain:
       endpoints_lag: 5s
+    secrets:
+      release_token:
+        file: /secrets/holdfast-token/token
     security:
       insecure: true
     version: 2
@@ -320,7 +447,7 @@ spec:
       type: RuntimeDefault
   containers:
     - name: holdfast
-      image: ghcr.io/holdfast/holdfast:VERSION
+      image: set-image-registry.invalid/holdfast:VERSION
       imagePullPolicy: IfNotPresent
       securityContext:
         allowPrivilegeEscalation: false
@@ -333,6 +460,11 @@ spec:
       env:
         - {name: HOLDFAST_AWAIT_VOTERS, value: "3min"}
         - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400"}
+        - name: HOLDFAST_TOKEN
+          valueFrom:
+            secretKeyRef:
+              key: token
+              name: holdfast-token
       resources:
         limits:
           memory: 128Mi
@@ -379,7 +511,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: holdfastd
-          image: ghcr.io/holdfast/holdfast:VERSION
+          image: set-image-registry.invalid/holdfast:VERSION
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -398,7 +530,11 @@ spec:
               memory: 32Mi
           env:
           - name: HOLDFAST_PENDING_DIRS
-            value: /var/lib/holdfast
+            value: /secrets/holdfast-token,/var/lib/holdfast
+          - name: PLACEHOLDER_TOKEN
+            value: placeholder-for-the-release-token
+          - name: HOLDFAST__SECRETS__RELEASE_TOKEN
+            value: '{env: PLACEHOLDER_TOKEN}'
           - name: HOLDFAST__NODE__NAME
             valueFrom:
               fieldRef:
@@ -421,9 +557,14 @@ spec:
             value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7400
           - name: HOLDFAST__ADVERTISE__PEER
             value: $(HOLDFAST__NODE__NAME).holdfast-headless.cache.svc:7401
+          - name: HOLDFAST_TOKEN_FILE
+            value: /secrets/holdfast-token/token
           volumeMounts:
           - mountPath: /etc/holdfast
             name: config
+            readOnly: true
+          - mountPath: /secrets/holdfast-token
+            name: secret-0
             readOnly: true
           - mountPath: /var/lib/holdfast
             name: data
@@ -433,6 +574,11 @@ spec:
         - configMap:
             name: holdfast-check-config
           name: config
+        - name: secret-0
+          secret:
+            defaultMode: 288
+            optional: true
+            secretName: holdfast-token
 ---
 # Source: holdfast/templates/checks/scale-down.yaml
 apiVersion: batch/v1
@@ -478,7 +624,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: holdfast
-          image: ghcr.io/holdfast/holdfast:VERSION
+          image: set-image-registry.invalid/holdfast:VERSION
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -492,6 +638,12 @@ spec:
             - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400,holdfast-0.holdfast-headless.cache.svc:7400,holdfast-1.holdfast-headless.cache.svc:7400,holdfast-2.holdfast-headless.cache.svc:7400"}
             - {name: HOLDFAST_KEPT_PODS, value: "holdfast-0,holdfast-1,holdfast-2"}
             - {name: HOLDFAST_POD_DOMAIN, value: "holdfast-headless.cache.svc"}
+            - name: HOLDFAST_TOKEN
+              valueFrom:
+                secretKeyRef:
+                  key: token
+                  name: holdfast-token
+                  optional: true
           resources:
             limits:
               memory: 128Mi
@@ -543,7 +695,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: holdfast
-          image: ghcr.io/holdfast/holdfast:VERSION
+          image: set-image-registry.invalid/holdfast:VERSION
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false
@@ -557,6 +709,12 @@ spec:
             - {name: HOLDFAST_ENDPOINTS, value: "holdfast.cache.svc:7400,holdfast-0.holdfast-headless.cache.svc:7400,holdfast-1.holdfast-headless.cache.svc:7400,holdfast-2.holdfast-headless.cache.svc:7400"}
             - {name: HOLDFAST_KEPT_PODS, value: "holdfast-0,holdfast-1,holdfast-2"}
             - {name: HOLDFAST_POD_DOMAIN, value: "holdfast-headless.cache.svc"}
+            - name: HOLDFAST_TOKEN
+              valueFrom:
+                secretKeyRef:
+                  key: token
+                  name: holdfast-token
+                  optional: true
           resources:
             limits:
               memory: 128Mi

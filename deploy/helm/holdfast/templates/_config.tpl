@@ -7,6 +7,8 @@ listens are variables of the pod (_pods.tpl), so that one file is right for all.
 {{- $own := include "holdfast.ownConfig" . | fromYaml -}}
 {{- $given := tpl (include "holdfast.quoteBodyEscapes" (toYaml .Values.config)) . | fromYaml -}}
 {{- with $given.Error }}{{ fail (printf "config is not valid YAML after template expansion: %s" .) }}{{ end -}}
+{{- /* An empty `config.auth` must not remove the chart's clients. */ -}}
+{{- if and $own.auth (not $given.auth) }}{{ $_ := unset $given "auth" }}{{ end -}}
 {{- $config := mergeOverwrite $own $given -}}
 {{- $_ := unset $config.cluster "max_feature_level" -}}
 {{- /* During an upgrade or a rollback, pods of 0.1.4 read this file too, and have unsafe defaults without the key. */ -}}
@@ -52,10 +54,12 @@ them. A section that is new to holdfastd is in it until it is left out here.
 */ -}}
 {{- define "holdfast.configOfStart" -}}
 {{- $config := include "holdfast.config" . | fromYaml -}}
-{{- $storage := omit ($config.storage | default dict) "max_bytes" -}}
-{{- $_ := unset $config "storage" -}}
-{{- if $storage }}{{ $_ = set $config "storage" $storage }}{{ end -}}
-{{- $_ = set $config "cluster" (omit $config.cluster "expect" "discover") -}}
+{{- range $section, $key := dict "storage" "max_bytes" "security" "allowed_hosts" -}}
+{{-   $rest := omit (get $config $section | default dict) $key -}}
+{{-   $_ := unset $config $section -}}
+{{-   if $rest }}{{ $_ = set $config $section $rest }}{{ end -}}
+{{- end -}}
+{{- $_ := set $config "cluster" (omit $config.cluster "expect" "discover") -}}
 {{- range $name, $proxy := $config.proxies }}{{ $_ = set $config.proxies $name $proxy.listen }}{{ end -}}
 {{- omit $config "version" "secrets" "upstreams" "policy_defaults" "policies" "tls" "auth" "limits" "logging" "drain" "doors" "failover" | toYaml -}}
 {{- end }}
@@ -73,13 +77,18 @@ drain: {endpoints_lag: 5s}
 # On disk, a pod that lost its volume would be a stranger under a member's name, and refused.
 storage: {engine: memory}
 {{- end }}
-{{- with .Values.secrets }}
+{{- $secrets := include "holdfast.secrets" . | fromYaml }}
+{{- with $secrets }}
 secrets:
   {{- range $name, $from := . }}
   {{ quote $name }}: {file: {{ printf "/secrets/%s/%s" $from.name $from.key | quote }}}
   {{- end }}
 {{- end }}
+{{- $clients := dict }}
+{{- $admin := dict "read" (list "*") "write" (list "*") "admin" true }}
+{{- if $secrets.release_token }}{{ $_ := set $clients "release_token" (merge (dict "tokens" (list "release_token")) $admin) }}{{ end }}
 {{- if eq .Values.tls.source "none" }}
+# Allows listening without TLS. Clients still need the credentials of `auth`.
 security: {insecure: true}
 {{- else }}
 tls:
@@ -97,10 +106,10 @@ tls:
   admin:
     cert: /tls/client/tls.crt
     key: /tls/client/tls.key
-auth:
-  clients:
-    # For `helm test` and the lines of NOTES.txt.
-    operator: {certificates: [{{ include "holdfast.operator" . }}], read: ["*"], write: ["*"], admin: true}
+{{- $_ := set $clients "operator" (merge (dict "certificates" (list (include "holdfast.operator" .))) $admin) }}
+{{- end }}
+{{- with $clients }}
+auth: {clients: {{ toJson . }}}
 {{- end }}
 {{- end }}
 

@@ -141,10 +141,10 @@ scheduling values, which a region inherits from the voters. Each becomes a State
 {{ (include "holdfast.mainGroup" . | fromYaml).name }}.{{ .Release.Namespace }}.svc
 {{- end }}
 
-{{- /* The Secrets that `secrets` names, each once, however many of its keys are used: a JSON list. */ -}}
+{{- /* The Secrets of `secrets` and of the token, each once, however many of its keys are used: a JSON list. */ -}}
 {{- define "holdfast.secretNames" -}}
 {{- $names := list -}}
-{{- range .Values.secrets }}{{ $names = append $names .name }}{{ end -}}
+{{- range include "holdfast.secrets" . | fromYaml }}{{ $names = append $names .name }}{{ end -}}
 {{- $names | uniq | sortAlpha | toJson -}}
 {{- end }}
 

@@ -51,26 +51,30 @@ affinity:
 
 {{- /*
 The pod spec for the `holdfast` command, connected to the release as its operator:
-{root, args, env, serviceAccount, claim (mounted at /backups), optionalCertificate}.
+{root, args, env, serviceAccount, claim (mounted at /backups), optionalCredentials}.
 */ -}}
 {{- define "holdfast.clientPod" -}}
 {{- $values := .root.Values -}}
 {{- $env := merge (dict) (.env | default dict) (dict "HOLDFAST_ENDPOINTS" (printf "%s:7400" (include "holdfast.address" .root))) -}}
 {{- $mounts := list -}}
 {{- $volumes := list -}}
+{{- $extra := list -}}
 {{- if ne $values.tls.source "none" -}}
 {{-   $env = merge $env (dict "HOLDFAST_CA" "/tls/ca.crt" "HOLDFAST_CERT" "/tls/tls.crt" "HOLDFAST_KEY" "/tls/tls.key") -}}
 {{-   $secret := dict "secretName" (include "holdfast.tlsSecret" (list .root "operator")) "defaultMode" 0440 -}}
-{{-   if .optionalCertificate }}{{ $_ := set $secret "optional" true }}{{ end -}}
+{{-   if .optionalCredentials }}{{ $_ := set $secret "optional" true }}{{ end -}}
 {{-   $mounts = append $mounts (dict "name" "tls" "mountPath" "/tls" "readOnly" true) -}}
 {{-   $volumes = append $volumes (dict "name" "tls" "secret" $secret) -}}
+{{- else if include "holdfast.commandSecret" .root -}}
+{{-   $key := dict "name" (include "holdfast.commandSecret" .root) "key" "token" -}}
+{{-   if .optionalCredentials }}{{ $_ := set $key "optional" true }}{{ end -}}
+{{-   $extra = append $extra (dict "name" "HOLDFAST_TOKEN" "valueFrom" (dict "secretKeyRef" $key)) -}}
 {{- end -}}
 {{- with .claim -}}
 {{-   $mounts = append $mounts (dict "name" "backups" "mountPath" "/backups") -}}
 {{-   $volumes = append $volumes (dict "name" "backups" "persistentVolumeClaim" (dict "claimName" .)) -}}
 {{- end -}}
 {{- /* The nodes' own settings and upstream credentials are of no use here, and may not exist yet. */ -}}
-{{- $extra := list -}}
 {{- range $values.extraEnv -}}
 {{-   $_ := unset $env .name -}}
 {{-   if or (not .valueFrom) (regexMatch "^HOLDFAST_[A-Z]" .name) }}{{ $extra = append $extra . }}{{ end -}}

@@ -1,8 +1,22 @@
 {{- /* Parts of pod specs that the nodes and the jobs have in common. */ -}}
 
+{{- /*
+The image's name without its tag, or nothing if the values name none. In a public registry, holdfast/holdfast is someone
+else's, unless this chart was released with that image.
+*/ -}}
+{{- define "holdfast.imageName" -}}
+{{- with .Values.image -}}
+{{-   $name := list (($.Values.global).imageRegistry | default .registry) .repository | compact | join "/" -}}
+{{-   $isPublic := regexMatch `^((ghcr|docker|quay)\.io/)?holdfast/holdfast$` $name -}}
+{{-   $isReleased := contains (printf " %s:" $name) (toJson $.Chart.Annotations) -}}
+{{-   if or (not $isPublic) $isReleased (eq .pullPolicy "Never") }}{{ $name }}{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{- /* Without an image, the chart still renders, for linters. The domain `invalid` never resolves. */ -}}
 {{- define "holdfast.image" -}}
 {{- with .Values.image -}}
-{{ list (($.Values.global).imageRegistry | default .registry) .repository | compact | join "/" }}
+{{ include "holdfast.imageName" $ | default "set-image-registry.invalid/holdfast" }}
 {{- if .digest }}@{{ .digest }}{{ else }}:{{ .tag | default $.Chart.AppVersion }}{{ end }}
 {{- end }}
 {{- end }}
@@ -84,6 +98,10 @@ securityContext:
 {{- /* The memory engine passes snapshots through temporary files, and the root file system is read-only. */ -}}
 {{- if not (or $values.persistence.enabled (has "TMPDIR" $replaced)) -}}
 {{-   $env = append $env (dict "name" "TMPDIR" "value" "/var/lib/holdfast") -}}
+{{- end -}}
+{{- /* For `kubectl exec POD -- holdfast`. */ -}}
+{{- with include "holdfast.commandSecret" $root -}}
+{{-   $env = append $env (dict "name" "HOLDFAST_TOKEN_FILE" "value" (printf "/secrets/%s/token" .)) -}}
 {{- end -}}
 {{- concat $env $extra | toYaml -}}
 {{- end }}

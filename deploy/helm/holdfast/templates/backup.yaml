@@ -3,14 +3,14 @@
 {{- $name := printf "%s-backup" (include "holdfast.name" .) }}
 {{- $pod := dict "root" . "serviceAccount" (include "holdfast.serviceAccount" .) "claim" (include "holdfast.backupClaim" .) }}
 {{- $keep := printf "--keep=%d" ($backup.keep | int) }}
-{{- /* Retention goes by file name, so releases that share a claim would delete each other's snapshots. */}}
+{{- /* A directory holds the backups of one cluster and its predecessors. */}}
 {{- range $other := (lookup "batch/v1" "CronJob" .Release.Namespace "").items }}
 {{-   $template := $other.spec.jobTemplate.spec.template }}
 {{-   $isBackup := and (hasPrefix "holdfast-" (dig "labels" "helm.sh/chart" "" $other.metadata)) (eq "backup" (dig "metadata" "labels" "app.kubernetes.io/component" "" $template)) }}
 {{-   if and $isBackup (ne $other.metadata.name $name) }}
 {{-     range $template.spec.volumes }}
 {{-       if eq $pod.claim (dig "persistentVolumeClaim" "claimName" "" .) }}
-{{-         fail (printf "backup: the CronJob `%s` already saves to the claim `%s`, and each would delete the other's snapshots; use another backup.existingClaim, or set backup.enabled=false in one release" $other.metadata.name $pod.claim) }}
+{{-         fail (printf "backup: the CronJob `%s` already saves to the claim `%s`, which can hold the backups of only one cluster; use another backup.existingClaim, or set backup.enabled=false in one release" $other.metadata.name $pod.claim) }}
 {{-       end }}
 {{-     end }}
 {{-   end }}

@@ -1,9 +1,6 @@
 {{- if .Values.ingress.enabled }}
 {{- $ingress := .Values.ingress }}
 {{- if not $ingress.hosts }}{{ fail "ingress.hosts is empty: list a host, such as [{host: cache.example.com}]" }}{{ end }}
-{{- if not (or (include "holdfast.config" . | fromYaml).auth $ingress.allowUnauthenticated) }}
-{{-   fail "the ingress would let anyone read and write all data, or call a proxy's upstream with its credentials: set config.auth, or set ingress.allowUnauthenticated=true if something else restricts access" }}
-{{- end }}
 {{- $service := (include "holdfast.mainGroup" . | fromYaml).name }}
 # Routes only to the client port and to proxies. The admin port serves metrics without credentials.
 apiVersion: networking.k8s.io/v1

@@ -12,6 +12,15 @@
 {{-   with $entries }}{{ $_ := set $record (printf "holdfast/claim-%s" $field) (keys . | sortAlpha | join ",") }}{{ end }}
 {{- end }}
 {{- with .Values.persistence.storageClass }}{{ $_ := set $record "holdfast/claim-class" . }}{{ end }}
+{{- /*
+Before Kubernetes 1.34, a parallel StatefulSet's rollout ignores `minReadySeconds`, so the pod waits before it is ready.
+Without a cluster, which alone knows kinds, the version may be just Helm's default.
+*/}}
+{{- $dnsSeconds := 30 }}
+{{- $readiness := deepCopy (.Values.probes.readiness | default dict) }}
+{{- if or (semverCompare "<1.34.0-0" .Capabilities.KubeVersion.Version) (not (.Capabilities.APIVersions.Has "v1/Secret")) }}
+{{-   $_ := set $readiness "initialDelaySeconds" (max $dnsSeconds ($readiness.initialDelaySeconds | default 0)) }}
+{{- end }}
 {{- range $group := include "holdfast.groups" . | fromYamlArray }}
 ---
 apiVersion: apps/v1
@@ -28,7 +37,7 @@ spec:
   # A node becomes ready only together with its peers, both at bootstrap and after a full outage.
   podManagementPolicy: Parallel
   # Cluster DNS can return a pod's old address for 30 s. Wait until peers can reach it before restarting the next.
-  minReadySeconds: 30
+  minReadySeconds: {{ $dnsSeconds }}
   {{- include "holdfast.fields" (list 2 (pick $.Values "updateStrategy")) }}
   selector:
     matchLabels:
@@ -112,7 +121,9 @@ spec:
             {{- else }}
             httpGet: {path: /readyz, port: admin, scheme: {{ $scheme }}}
             {{- end }}
-            {{- toYaml $.Values.probes.readiness | nindent 12 }}
+            {{- with $readiness }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           resources:
             {{- toYaml .resources | nindent 12 }}
           volumeMounts:

@@ -35,6 +35,11 @@ user after a first install. Any other missing Secret is a mistake.
 {{- end }}
 
 {{- $env := list (dict "name" "HOLDFAST_PENDING_DIRS" "value" (join "," $pendingPaths)) }}
+{{- /* The token may be generated after this hook. With a pending file, `check-config` would check less. */}}
+{{- if include "holdfast.generatedSecret" . }}
+{{-   $env = append $env (dict "name" "PLACEHOLDER_TOKEN" "value" "placeholder-for-the-release-token") }}
+{{-   $env = append $env (dict "name" "HOLDFAST__SECRETS__RELEASE_TOKEN" "value" "{env: PLACEHOLDER_TOKEN}") }}
+{{- end }}
 {{- range include "holdfast.nodeEnv" (list . (include "holdfast.groups" . | fromYamlArray | first)) | fromYamlArray }}
 {{-   $source := (.valueFrom).secretKeyRef | default (.valueFrom).configMapKeyRef }}
 {{-   if and $source $mayFollow (not (hasPrefix "HOLDFAST__" .name)) }}

@@ -59,7 +59,7 @@ is installed. Their check passes if no node answers, because the change may be t
 {{- range $event, $_ := $checks }}
 {{- $args := ternary (list "check-scale-down") (list "check-scale-down" "--best-effort") (empty .isBestEffort) }}
 {{- if include "holdfast.isPlaced" $ }}{{ $args = concat $args (list "--remove" (printf "--within=%s" $.Values.checks.scaleDownTimeout)) }}{{ end }}
-{{- $pod := dict "root" $ "args" (concat $args .pods) "env" .env "optionalCertificate" true }}
+{{- $pod := dict "root" $ "args" (concat $args .pods) "env" .env "optionalCredentials" true }}
 {{- /* Before a rollback, a later revision may have deleted the chart's own account. */}}
 {{- if or (eq $event "upgrade") (not $.Values.serviceAccount.create) }}{{ $_ := set $pod "serviceAccount" (include "holdfast.hookServiceAccount" $) }}{{ end }}
 ---

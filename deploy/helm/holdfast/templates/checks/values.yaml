@@ -13,6 +13,16 @@
 {{- if $config.listen }}{{ fail "config.listen is set by the chart: use `listenAddress`, `service.ipFamilies` and `service.redis`" }}{{ end }}
 {{- if $config.advertise }}{{ fail "config.advertise is set by the chart: use `externalAccess`, or HOLDFAST__ADVERTISE__* in `extraEnv`" }}{{ end }}
 
+{{- if or (.Values.secrets).release_token ($config.secrets).release_token }}{{ fail "the secret `release_token` is set by the chart: use `token.existingSecret`, or another name" }}{{ end }}
+{{- if and (.Values.token).existingSecret (not (include "holdfast.tokenSecret" .)) }}{{ fail "token.existingSecret conflicts with token.enabled=false: clear one of them" }}{{ end }}
+
+{{- /* Only a cluster knows kinds, and has that ConfigMap in every namespace that exists. */}}
+{{- if not (include "holdfast.imageName" .) }}
+{{-   if or (and .Release.IsInstall (.Capabilities.APIVersions.Has "v1/Secret")) (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") }}
+{{-     fail "no image is published, and this project does not control holdfast/holdfast in a public registry: push an image to your own, and set image.registry and image.repository; see docs/kubernetes.md" }}
+{{-   end }}
+{{- end }}
+
 {{- if ne (toString (ternary 2 $config.version (kindIs "invalid" $config.version))) "2" }}
 {{-   fail (printf "config.version is %v, but only version 2 exists: set it to 2 with the chart of 0.1.4 first, whose `holdfastd check-config` lists what that changes, then upgrade; see CHANGELOG.md" $config.version) }}
 {{- end }}
