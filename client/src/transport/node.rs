@@ -178,6 +178,8 @@ impl Node {
             .user_agent(concat!("holdfast-client/", env!("CARGO_PKG_VERSION")))
             .map_err(|_| invalid())?
             .max_frame_size(FRAME_BYTES_MAX)
+            // A response that crosses the cancellation of its call counts as an error, for the life of the connection.
+            .http2_max_local_error_reset_streams(None)
             .http2_keep_alive_interval(PROBE_EVERY)
             .keep_alive_timeout(PROBE_TIMEOUT);
         let endpoint = match tls {

@@ -15,6 +15,7 @@ mod lenient;
 mod limits;
 mod listeners;
 mod raw_query;
+mod read_quota;
 mod ready_streams;
 pub(crate) mod resources;
 #[cfg(holdfast_sim)]
@@ -51,6 +52,7 @@ use self::{
     connections::InFlight,
     cork::CorkedStream,
     lenient::LenientStream,
+    read_quota::ReadQuota,
     ready_streams::{ReadyStreams, StreamExecutor},
 };
 pub(crate) use self::{
@@ -69,6 +71,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// hyper has no smaller buffer.
 const HTTP1_BUFFER_BYTES_MIN: usize = 8 << 10;
+
+/// The stream errors in the life of a client's connection. They include data that was in flight when its request was
+/// answered early. Each queues a reset, so a client that reads nothing could otherwise fill the memory.
+const STREAM_ERRORS_MAX: usize = 1 << 15;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -344,7 +350,8 @@ async fn connection<S, B>(
     };
     let mut streams = ReadyStreams::in_this_task(caller.clone()).await;
     let builder = builder(protocol, &terms, streams.executor());
-    let stream = CorkedStream::new(LenientStream::new(stream));
+    let quota = ReadQuota::default();
+    let stream = CorkedStream::new(LenientStream::new(quota.ration(stream)));
     let connection = builder.serve_connection(TokioIo::new(stream.clone()), service_fn(asked));
     let mut connection = Box::pin(connection);
     let mut must_end = polled_when_woken(caller.ended());
@@ -357,6 +364,7 @@ async fn connection<S, B>(
     });
     let ended = loop {
         let served = poll_fn(|context| {
+            quota.renew();
             let polled = streams.poll_connection(connection.as_mut());
             match stream.poll_send(context) {
                 Poll::Ready(Err(error)) if polled.is_pending() => Poll::Ready(Err(error.into())),
@@ -407,12 +415,17 @@ fn builder(
         .header_read_timeout(head_timeout)
         .max_buf_size(HTTP1_BUFFER_BYTES_MIN.max(terms.header_bytes_max as usize));
     if let Protocol::Http2(windows) | Protocol::Either(windows) = protocol {
+        // Only peers use `Protocol::Http2`. They are trusted, and keep a connection for months.
+        let errors_max = matches!(protocol, Protocol::Either(_)).then_some(STREAM_ERRORS_MAX);
         builder
             .http2()
             .timer(TokioTimer::new())
             .keep_alive_interval(terms.needs_pings.then_some(KEEPALIVE_INTERVAL))
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .max_concurrent_streams(terms.streams_max)
+            // `ReadQuota` bounds these without ending the connection.
+            .max_pending_accept_reset_streams(usize::MAX)
+            .max_local_error_reset_streams(errors_max)
             .max_header_list_size(terms.header_bytes_max)
             .max_frame_size(windows.frame)
             .initial_stream_window_size(windows.stream)
@@ -684,6 +697,63 @@ mod tests {
         }
         assert_eq!(head[3], HEADERS);
         serving.stop(Duration::ZERO).await;
+    }
+
+    /// Sends `frames`, then a request on stream `last`, and returns whether that is answered before a GOAWAY.
+    async fn answers_after(protocol: Protocol, frames: Vec<u8>, last: u32) -> bool {
+        const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        let (address, _, serving) = listening(protocol, Clock::system());
+        let (mut reader, mut writer) = TcpStream::connect(address).await.unwrap().into_split();
+        let sent = [PREFACE, &frames, &request_frame(last)].concat();
+        let answered = async {
+            let mut head = [0_u8; 9];
+            while reader.read_exact(&mut head).await.is_ok() && head[3] != 7 {
+                let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+                reader.read_exact(&mut payload).await.unwrap();
+                if head[3] == 1 && head[5..] == last.to_be_bytes() {
+                    return true;
+                }
+            }
+            false
+        };
+        let (_, is_answered) = tokio::join!(writer.write_all(&sent), answered);
+        serving.stop(Duration::ZERO).await;
+        is_answered
+    }
+
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        let head = [0, 0, payload.len() as u8, kind, flags];
+        [&head[..], &stream.to_be_bytes(), payload].concat()
+    }
+
+    fn request_frame(stream: u32) -> Vec<u8> {
+        frame(1, 5, stream, b"\x82\x86\x84")
+    }
+
+    #[tokio::test]
+    async fn cancelled_requests_never_end_their_connection() {
+        const LAST: u32 = 100_001;
+        let cancelled =
+            |stream| [request_frame(stream), frame(3, 0, stream, &[0, 0, 0, 8])].concat();
+        for protocol in [HTTP2, EITHER] {
+            let frames = (1..LAST).step_by(2).flat_map(cancelled).collect();
+            assert!(answers_after(protocol, frames, LAST).await, "{protocol:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_flood_of_late_data_ends_a_clients_connection() {
+        for (protocol, count, expected) in [
+            (EITHER, 5_000, true),
+            (EITHER, STREAM_ERRORS_MAX as u32 + 1, false),
+            (HTTP2, STREAM_ERRORS_MAX as u32 + 1, true),
+        ] {
+            // A stream closes those with lower IDs.
+            let mut frames = request_frame(2 * count + 1);
+            frames.extend((0..count).flat_map(|number| frame(0, 1, 2 * number + 1, b"a")));
+            let is_answered = answers_after(protocol, frames, 2 * count + 3).await;
+            assert_eq!(is_answered, expected, "{protocol:?} after {count}");
+        }
     }
 
     /// A certificate of its own for this listener, and who trusts it.

@@ -17,7 +17,9 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The HTTP/2 window: the bandwidth-delay product of a fast link to a distant region.
 const WINDOW_BYTES: u32 = 16 << 20;
 /// The receiver's credit bounds each stream of a proxy. Those that are not being read must not block the others.
-const PROXY_WINDOW_BYTES: u32 = 1 << 30;
+///
+/// `h2` also ends a connection whose small frames for cancelled calls add up to half of its window.
+const READS_WINDOW_BYTES: u32 = 1 << 30;
 
 /// Selects a channel, so that heartbeats and votes never queue behind appends, and neither queues
 /// behind a snapshot.
@@ -61,8 +63,10 @@ impl Channels {
             return channel.clone();
         }
         let channel = match purpose {
-            ChannelPurpose::Fetch | ChannelPurpose::Watch(_) => dial(address, &self.links),
-            ChannelPurpose::Proxy(_) => dial_with(address, &self.links, PROXY_WINDOW_BYTES),
+            ChannelPurpose::Watch(_) => dial(address, &self.links),
+            ChannelPurpose::Fetch | ChannelPurpose::Proxy(_) => {
+                dial_with(address, &self.links, READS_WINDOW_BYTES)
+            }
             ChannelPurpose::Append
             | ChannelPurpose::Forward
             | ChannelPurpose::Control
@@ -108,7 +112,64 @@ fn dial_with(address: &str, links: &Arc<PeerLinks>, connection_window: u32) -> C
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
+        // A response that crosses the cancellation of its call counts as an error, for the life of the connection.
+        .http2_max_local_error_reset_streams(None)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(connection_window)
         .connect_with_connector_lazy(tower::service_fn(move |to| connect(to, links.clone())))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+    use tower::Service as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn late_responses_to_cancelled_calls_keep_the_connection() {
+        const HEADERS: u8 = 1;
+        const RESET: u8 = 3;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut channel = dial(&listener.local_addr().unwrap().to_string(), &Arc::default());
+        let mut call = async || {
+            std::future::poll_fn(|context| channel.poll_ready(context))
+                .await
+                .unwrap();
+            channel.call(http::Request::new(tonic::body::Body::empty()))
+        };
+        let running = call().await;
+        let (mut peer, _) = listener.accept().await.unwrap();
+        peer.set_nodelay(true).unwrap();
+        peer.read_exact(&mut [0; 24]).await.unwrap();
+        peer.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.unwrap();
+        let (mut reader, mut writer) = peer.split();
+        let mut stream_of_next = async |kind: u8| loop {
+            let mut head = [0; 9];
+            reader
+                .read_exact(&mut head)
+                .await
+                .expect("the connection is open");
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+            reader.read_exact(&mut payload).await.unwrap();
+            if head[3] == kind {
+                break head[5..].to_vec();
+            }
+        };
+        let response = |stream: Vec<u8>| [&[0, 0, 1, HEADERS, 5][..], &stream, &[0x88]].concat();
+        let first = stream_of_next(HEADERS).await;
+        let mut late = Vec::new();
+        for _ in 0..3000 {
+            let cancelled = call().await;
+            late.extend(response(stream_of_next(HEADERS).await));
+            drop(cancelled);
+            stream_of_next(RESET).await;
+        }
+        late.extend(response(first));
+        writer.write_all(&late).await.unwrap();
+        assert_eq!(running.await.unwrap().status(), 200);
+    }
 }
