@@ -108,10 +108,11 @@ fn least_limit(own: &str, root: &Path) -> Option<u64> {
 fn limit_of(line: &str, root: &Path) -> Option<u64> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (controllers, path) = (fields.next()?, fields.next()?.trim_start_matches('/'));
-    let (root, file): (PathBuf, &str) = match controllers {
-        "" => (root.to_owned(), "memory.max"),
+    let (root, files): (PathBuf, &[&str]) = match controllers {
+        // Above `memory.high`, the kernel throttles the process until it barely runs.
+        "" => (root.to_owned(), &["memory.max", "memory.high"]),
         named if named.split(',').any(|name| name == "memory") => {
-            (root.join("memory"), "memory.limit_in_bytes")
+            (root.join("memory"), &["memory.limit_in_bytes"])
         }
         _ => return None,
     };
@@ -120,13 +121,8 @@ fn limit_of(line: &str, root: &Path) -> Option<u64> {
     let levels = own.ancestors().take_while(|level| level.starts_with(&root));
     // `max` does not parse, and means no limit.
     levels
-        .filter_map(|level| {
-            fs::read_to_string(level.join(file))
-                .ok()?
-                .trim()
-                .parse()
-                .ok()
-        })
+        .flat_map(|level| files.iter().map(move |file| level.join(file)))
+        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
         .min()
 }
 
@@ -153,6 +149,8 @@ mod tests {
         assert_eq!(least_limit("0::/pod/container\n", root.path()), Some(1000));
         fs::write(inner.join("memory.max"), "500\n").unwrap();
         assert_eq!(least_limit("0::/pod/container\n", root.path()), Some(500));
+        fs::write(root.path().join("pod/memory.high"), "400\n").unwrap();
+        assert_eq!(least_limit("0::/pod/container\n", root.path()), Some(400));
         assert_eq!(least_limit("0::/not/mounted/here\n", root.path()), None);
 
         let version_1 = root.path().join("memory/docker");
