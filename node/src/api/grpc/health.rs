@@ -3,7 +3,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures::{StreamExt as _, stream::BoxStream};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use holdfast_proto::v1::{
     advice_service_server, cache_service_server, cluster_service_server, placement_service_server,
     txn_service_server, upstream_service_server,
@@ -94,7 +97,9 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        require_known_service(request.get_ref())?;
+        if !is_known(request.get_ref()) {
+            return Err(Status::not_found("service not registered"));
+        }
         Ok(Response::new(health_response(self.refresh())))
     }
 
@@ -102,19 +107,20 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        require_known_service(request.get_ref())?;
+        if !is_known(request.get_ref()) {
+            // The protocol keeps the call open, in case the service appears.
+            let status = ServingStatus::ServiceUnknown.into();
+            let unknown = stream::iter([Ok(HealthCheckResponse { status })]);
+            return Ok(Response::new(unknown.chain(stream::pending()).boxed()));
+        }
         self.refresh();
         let changes = WatchStream::new(self.was_ready.subscribe());
         Ok(Response::new(changes.map(health_response).map(Ok).boxed()))
     }
 }
 
-fn require_known_service(request: &HealthCheckRequest) -> Result<(), Status> {
-    if SERVICES.contains(&request.service.as_str()) {
-        Ok(())
-    } else {
-        Err(Status::not_found("service not registered"))
-    }
+fn is_known(request: &HealthCheckRequest) -> bool {
+    SERVICES.contains(&request.service.as_str())
 }
 
 fn health_response(is_ready: bool) -> HealthCheckResponse {

@@ -263,7 +263,7 @@ async fn health_watch_gets_each_change_once() {
 }
 
 #[tokio::test]
-async fn health_of_an_unknown_service_is_not_found() {
+async fn health_reports_an_unknown_service() {
     let dir = tempfile::tempdir().unwrap();
     let node = alone(dir.path()).await;
     let mut client = HealthClient::new(channel(&node).await);
@@ -272,8 +272,13 @@ async fn health_of_an_unknown_service_is_not_found() {
     };
     let check = client.check(request.clone()).await;
     assert_eq!(check.unwrap_err().code(), Code::NotFound);
-    let watch = client.watch(request).await;
-    assert_eq!(watch.unwrap_err().code(), Code::NotFound);
+    let mut watch = client.watch(request).await.unwrap().into_inner();
+    let first = watch.message().await.unwrap().unwrap();
+    let unknown = tonic_health::pb::health_check_response::ServingStatus::ServiceUnknown;
+    assert_eq!(first.status(), unknown);
+    let next = tokio::time::timeout(Duration::from_millis(100), watch.message()).await;
+    assert!(next.is_err(), "the watch ended: {next:?}");
+    drop(watch);
     node.stop().await;
 }
 
