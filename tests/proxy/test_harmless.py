@@ -73,16 +73,16 @@ def test_idle_streams_hold_no_buffers(start, own_api, stack):
 def test_newly_listed_credential_is_forgotten(start, own_api):
     [node] = start({"url": own_api.url})
     own_api.routes["/me"] = lambda request: (200, FRESH, f"data of {request.headers['X-Member']}".encode())
-    for target in ("/me", "/me?unread", "/me?session=first"):
+    for target in ("/me", "/me?unread", "/me?member=first"):
         stored(node.proxy_port, target, **({} if "=" in target else {"X_Member": "first"}))
     stored(node.proxy_port, "/me?kept")
-    reload(node, credential_headers=["x-member"], credential_parameters=["session"])
+    reload(node, credential_headers=["x-member"], credential_parameters=["member"])
     assert call(node.proxy_port, "/me").body == b"data of None"
 
     def keys():
         return call(node.client_port, "/v1/kv?prefix=api/me").body
 
-    until(lambda: b"unread" not in keys() and b"session" not in keys())
+    until(lambda: b"unread" not in keys() and b"member" not in keys())
     assert b"kept" in keys()
     assert len(own_api.seen("/me")) == 5
 

@@ -62,7 +62,8 @@ impl RequestCredentials<'_> {
     }
 
     /// Returns the caller's own credentials. If it has only the upstream's, removes those instead.
-    pub(super) fn take_own(self) -> Option<CallerCredentials> {
+    /// `secret_target` is the target without credentials, if other values in it may be secrets.
+    pub(super) fn take_own(self, secret_target: Option<String>) -> Option<CallerCredentials> {
         let Self {
             settings,
             http,
@@ -83,7 +84,7 @@ impl RequestCredentials<'_> {
         });
         if has_own {
             let query = split.map(|(_, query)| query).unwrap_or_default();
-            return Some(CallerCredentials::new(found, query));
+            return Some(CallerCredentials::with_target(found, query, secret_target));
         }
         for name in found.keys() {
             headers.remove(name);
@@ -91,7 +92,9 @@ impl RequestCredentials<'_> {
         if let Some((rest, _)) = split {
             *target = rest;
         }
-        None
+        secret_target.map(|target| {
+            CallerCredentials::with_target(HeaderMap::new(), String::new(), Some(target))
+        })
     }
 }
 

@@ -109,6 +109,8 @@ struct ProxiedRequest {
     target: String,
     /// The target without credentials and ignored parameters, if it has any.
     plain: Option<String>,
+    /// The plain target with digests in place of the values that may be secrets, if it has any.
+    hidden: Option<String>,
     body: PostBody,
     access: UrlAccess,
     /// Whether credentials other than Holdfast's have yet to be sorted.
@@ -309,7 +311,9 @@ impl Proxy {
         let may_differ = has_credentials || !settings.ignore_parameters.0.is_empty();
         let plain = may_differ.then(|| settings.plain_target(http, &target));
         let plain = plain.flatten();
-        let key = key::of_target(&self.name, plain.as_deref().unwrap_or(&target));
+        let hidden = settings.hide_secrets(plain.as_deref().unwrap_or(&target));
+        let stored = hidden.as_ref().or(plain.as_ref()).unwrap_or(&target);
+        let key = key::of_target(&self.name, stored);
         // For a client that may only write, no POST is a read.
         let is_write = !may_be_read
             || (is_write(&head) && settings.allows_writes && !admission.may_read(&key));
@@ -325,6 +329,7 @@ impl Proxy {
             head,
             target,
             plain,
+            hidden,
             body: PostBody::default(),
             account: OnceLock::new(),
             access,
@@ -348,6 +353,12 @@ impl ProxiedRequest {
 
     fn plain_target(&self) -> &str {
         self.plain.as_deref().unwrap_or(&self.target)
+    }
+
+    /// Returns whether the response goes to a cache that only this caller uses.
+    fn is_private(&self) -> bool {
+        let caller = self.caller.as_ref();
+        caller.is_some_and(CallerCredentials::are_private)
     }
 
     /// Returns the selection of the headers that choose an account.
@@ -392,10 +403,11 @@ impl ProxiedRequest {
         {
             headers.remove(name);
         }
+        let target = self.hidden.as_deref().unwrap_or(self.plain_target());
         ProxyRequest {
             body: self.selectors().body.map(PostBody::to_bytes),
             caller: self.caller.clone(),
-            ..ProxyRequest::new(self.plain_target(), headers)
+            ..ProxyRequest::new(target, headers)
         }
     }
 
@@ -469,14 +481,15 @@ impl ProxiedRequest {
             return Err(problem::of(error).into());
         }
         self.body = body.into();
-        if self.has_credentials {
+        let secret_target = self.hidden.as_ref().map(|_| self.plain_target().to_owned());
+        if self.has_credentials || secret_target.is_some() {
             let credentials = RequestCredentials {
                 settings,
                 http,
                 headers: &mut self.head.headers,
                 target: &mut self.target,
             };
-            self.caller = credentials.take_own();
+            self.caller = credentials.take_own(secret_target);
         }
         if self.access.is_write {
             return Ok(Treatment::Write);

@@ -68,7 +68,7 @@ impl Proxy {
             called.map_err(|fault| ProxyError::of_fault(fault, &settings.upstream))?
         };
         drop(parked);
-        if request.caller.is_none() || settings.is_per_caller {
+        if !request.is_private() || settings.is_per_caller {
             for name in &settings.drop_headers {
                 origin.headers.remove(name);
             }

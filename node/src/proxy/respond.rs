@@ -133,8 +133,7 @@ impl Responder<'_> {
             return Err(failure);
         };
         // With credentials of its own, a caller also has a quota of its own.
-        let is_callers =
-            fault.is_rejection() || (fault.status == 429 && self.request.caller.is_some());
+        let is_callers = fault.is_rejection() || (fault.status == 429 && self.request.is_private());
         operation.ended(
             if is_callers {
                 Code::InvalidArgument

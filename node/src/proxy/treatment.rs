@@ -73,7 +73,7 @@ pub(super) fn treatment(settings: &ProxySettings, request: &RequestParts<'_>) ->
     let cause = match caller {
         _ if needs_origin || body.len() > body_bytes_max => Unprotected::Other,
         Some(caller) if caller.are_signature() => Unprotected::Signed,
-        Some(_) if !settings.is_per_caller => Unprotected::Credential,
+        Some(caller) if caller.are_private() && !settings.is_per_caller => Unprotected::Credential,
         _ => return Treatment::Cache,
     };
     Treatment::Pass(Some(cause))

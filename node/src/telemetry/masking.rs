@@ -1,11 +1,11 @@
-//! Hides the values of query parameters that may be secrets, such as `key` and `token`.
-//!
-//! Such a parameter may as well name a resource or a page, so it stays in the cache key.
+//! Finds the values of query parameters that may be secrets, such as `key` and `token`. Logs mask them, and a
+//! proxy does not store them.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::Range};
 
 use holdfast_proto::content_hash;
 use percent_encoding::percent_decode;
+use smallvec::SmallVec;
 
 const MASK: &[u8] = b"***";
 /// These match the end of a name, as in `subscription-key` and `accessToken`.
@@ -41,41 +41,52 @@ pub(crate) fn logged_key(key: &[u8], is_redacted: bool) -> String {
 
 /// Returns a key or a URL with `***` in place of each value that may be a secret.
 pub(crate) fn mask_parameters(key: &[u8]) -> Cow<'_, [u8]> {
-    let Some(mark) = key.iter().position(|byte| *byte == b'?') else {
-        return Cow::Borrowed(key);
-    };
-    let (path, query) = key.split_at(mark + 1);
-    let mut masked = path.to_vec();
-    let is_separator = |byte: &u8| matches!(byte, b'&' | b'#');
-    for pair in query.split_inclusive(is_separator) {
-        match secret_start(pair) {
-            Some(start) => {
-                masked.extend_from_slice(&pair[..start]);
-                masked.extend_from_slice(MASK);
-                masked.extend(pair.last().copied().filter(is_separator));
-            }
-            None => masked.extend_from_slice(pair),
-        }
+    let (mut masked, mut copied) = (Vec::new(), 0);
+    for value in secret_values(key, |_| false) {
+        masked.extend_from_slice(&key[copied..value.start]);
+        masked.extend_from_slice(MASK);
+        copied = value.end;
     }
+    if masked.is_empty() {
+        return Cow::Borrowed(key);
+    }
+    masked.extend_from_slice(&key[copied..]);
     Cow::Owned(masked)
 }
 
+/// Returns the positions of the values in a key or a URL that may be secrets, unless `is_exempt` accepts their names.
+pub(crate) fn secret_values(
+    url: &[u8],
+    is_exempt: impl Fn(&[u8]) -> bool,
+) -> impl Iterator<Item = Range<usize>> {
+    let mut next = memchr::memchr(b'?', url).map_or(url.len(), |mark| mark + 1);
+    let pairs = url[next..].split(|byte| matches!(byte, b'&' | b'#'));
+    pairs.filter_map(move |pair| {
+        let start = next;
+        next += pair.len() + 1;
+        let is_secret = |name: &[u8]| is_secret_parameter(name) && !is_exempt(name);
+        Some(start + secret_start(pair, is_secret)?..start + pair.len())
+    })
+}
+
 /// Returns whether the value of a parameter may be a secret. `name` may be percent-encoded.
-pub(crate) fn is_secret_parameter(name: &[u8]) -> bool {
-    let letters: String = percent_decode(name)
+fn is_secret_parameter(name: &[u8]) -> bool {
+    let letters: SmallVec<[u8; 32]> = percent_decode(name)
         .filter(u8::is_ascii_alphabetic)
-        .map(|letter| char::from(letter.to_ascii_lowercase()))
+        .map(|letter| letter.to_ascii_lowercase())
         .collect();
-    SECRET_NAMES.contains(&letters.as_str())
-        || SECRET_ENDINGS.iter().any(|end| letters.ends_with(end))
+    SECRET_NAMES.iter().any(|name| *letters == *name.as_bytes())
+        || SECRET_ENDINGS
+            .iter()
+            .any(|end| letters.ends_with(end.as_bytes()))
 }
 
 /// Returns where a pair's secret begins. Its value may hold more pairs, after a `;` or in another URL.
-fn secret_start(pair: &[u8]) -> Option<usize> {
+fn secret_start(pair: &[u8], is_secret: impl Fn(&[u8]) -> bool) -> Option<usize> {
     let mut name_start = 0;
     for (index, byte) in pair.iter().enumerate() {
         match byte {
-            b'=' if is_secret_parameter(&pair[name_start..index]) => return Some(index + 1),
+            b'=' if is_secret(&pair[name_start..index]) => return Some(index + 1),
             b'=' | b';' | b'?' => name_start = index + 1,
             _ => {}
         }

@@ -26,10 +26,9 @@ impl ListParser<'_> {
         self.names(KEY, items)
     }
 
-    pub(super) fn credential_parameters(&mut self) -> NameSet {
-        const KEY: &str = "credential_parameters";
-        let items = self.fields.texts(KEY);
-        self.names(KEY, items)
+    pub(super) fn parameters(&mut self, key: &str) -> NameSet {
+        let items = self.fields.texts(key);
+        self.names(key, items)
     }
 
     /// Returns the listed headers, and whether the setting includes `all`.

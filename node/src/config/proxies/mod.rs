@@ -41,6 +41,7 @@ pub(super) const PROXY: SectionKeys = SectionKeys::new(&[
     "allow_writes",
     "credential_headers",
     "credential_parameters",
+    "plain_parameters",
     "replace_credentials",
     "vary_headers",
     "ignore_headers",
@@ -134,7 +135,8 @@ pub(super) fn proxies(
             vary_headers,
             varies_by_all,
             credential_headers,
-            credential_parameters: parser.credential_parameters(),
+            credential_parameters: parser.parameters("credential_parameters"),
+            plain_parameters: parser.parameters("plain_parameters"),
             replaces_credentials: parser
                 .fields
                 .boolean("replace_credentials")

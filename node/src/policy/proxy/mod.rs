@@ -7,6 +7,7 @@ mod lifetime;
 mod patterns;
 mod predictor;
 mod reads;
+mod secret_parameters;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -53,6 +54,8 @@ pub(crate) struct ProxySettings {
     pub(crate) credential_headers: NameSet,
     /// The same for query parameters.
     pub(crate) credential_parameters: NameSet,
+    /// Query parameters that are stored as they are, although their names suggest a secret.
+    pub(crate) plain_parameters: NameSet,
     /// Whether a caller's credential is discarded, so that the origin gets the upstream's.
     pub(crate) replaces_credentials: bool,
     /// Request headers that select a response, besides those in `Vary` and the well-known ones.
@@ -129,7 +132,9 @@ impl ProxySettings {
     /// Returns the key of a target's URL.
     pub(crate) fn url_key(&self, http: &Http, target: &str) -> Key {
         let plain = self.plain_target(http, target);
-        key::of_target(&self.name, plain.as_deref().unwrap_or(target))
+        let plain = plain.as_deref().unwrap_or(target);
+        let hidden = self.hide_secrets(plain);
+        key::of_target(&self.name, hidden.as_deref().unwrap_or(plain))
     }
 
     pub(crate) fn is_credential_header(&self, http: &Http, name: &HeaderName) -> bool {
@@ -214,11 +219,12 @@ impl ProxySettings {
         }
     }
 
-    /// Returns whether the part of a request that would be stored has a credential that the configuration names.
+    /// Returns whether the part of a request that would be stored has a credential.
     pub(crate) fn has_credential(&self, http: &Http, request: &ProxyRequest) -> bool {
         let mut names = request.headers.keys();
         names.any(|name| self.is_credential_header(http, name))
             || self.has_named_parameter(http, &request.target)
+            || self.shows_secret(request.target.as_bytes())
     }
 
     fn has_named_parameter(&self, http: &Http, target: &str) -> bool {
@@ -328,6 +334,7 @@ impl ProxySettings {
             idle_timeout: Self::TIMEOUT,
             credential_headers: NameSet::default(),
             credential_parameters: NameSet::default(),
+            plain_parameters: NameSet::default(),
             replaces_credentials: false,
             drop_headers: Vec::new(),
             fallback: Fallback::Public,

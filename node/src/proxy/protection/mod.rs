@@ -102,7 +102,7 @@ impl ProxiedRequest {
     ) -> Option<Unprotected> {
         let policy = self.rules.policy_set().of(&self.access.key)?;
         let honours_origin = policy.origin == OriginHeaders::Honour;
-        let restriction = Restriction::of(&response.headers, honours_origin, self.caller.is_some());
+        let restriction = Restriction::of(&response.headers, honours_origin, self.is_private());
         Some(match restriction {
             _ if disposition == Disposition::TooLarge => Unprotected::TooLarge,
             _ if disposition == Disposition::Streamed => Unprotected::Streamed,
@@ -128,7 +128,7 @@ impl ProxiedRequest {
         ProxyExample {
             key: self.access.key.as_bytes().clone(),
             names,
-            has_credential: self.caller.is_some(),
+            has_credential: self.is_private(),
             ..Default::default()
         }
     }

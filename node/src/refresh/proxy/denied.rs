@@ -92,7 +92,7 @@ impl Call<'_> {
             proxy, explicit, ..
         } = self.rules;
         let status = judged_status(exchange.response.status, &exchange.response.headers);
-        let is_callers = self.claim.call.request.caller.is_some();
+        let is_callers = self.claim.call.request.is_private();
         is_denial_status(status.as_u16().into())
             && !withdraws(status, &proxy.withdraw_on, is_callers)
             && !(explicit.on_not_found && matches!(status.as_u16(), 404 | 410))

@@ -138,7 +138,7 @@ impl<'a> Call<'a> {
         // A redirect or client error may be due to this caller's headers.
         let is_general = |exchange: &&Exchange| {
             let restriction =
-                Restriction::of(&exchange.response.headers, true, request.caller.is_some());
+                Restriction::of(&exchange.response.headers, true, request.is_private());
             (!(300..500).contains(&failed.status)
                 || failed.status == 429
                 || failed.retry_after.is_some())

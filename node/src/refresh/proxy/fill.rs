@@ -206,7 +206,7 @@ impl<'a> Call<'a> {
                 Fallback::None
             },
             withdraw_on: &proxy.withdraw_on,
-            is_private_cache: request.caller.is_some(),
+            is_private_cache: request.is_private(),
             is_narrowed: self.is_narrowed(),
             is_item_range: request.headers.contains_key(RANGE),
             is_graphql: proxy.graphql.matches_path(&request.target)
@@ -337,7 +337,7 @@ impl<'a> Call<'a> {
         if is_kept {
             self.queue.record_latency(self.elapsed());
         }
-        let restriction = Restriction::of(&response.headers, true, request.caller.is_some());
+        let restriction = Restriction::of(&response.headers, true, request.is_private());
         let is_no_store =
             exchange.verdict == Verdict::Withdraw && restriction == Some(Restriction::NoStore);
         self.attempt(NO_TERM).note_no_store(is_no_store);

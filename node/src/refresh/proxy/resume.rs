@@ -37,7 +37,7 @@ impl OriginCalls {
             matches!(
                 relayed.disposition,
                 Disposition::Unspecified | Disposition::Stored | Disposition::TooLarge
-            ) && Restriction::of(headers, true, read.request.caller.is_some()).is_none()
+            ) && Restriction::of(headers, true, read.request.is_private()).is_none()
         };
         // Any other response may be a queue's message, and a second call would consume the next.
         let is_repeatable = || headers.contains_key(ETAG) || is_reusable();

@@ -17,7 +17,7 @@ use holdfast_raft::{Replica, ScanContent, View};
 use crate::{
     policy::{proxy::ProxySettings, rules::Rules},
     refresh::{commit, write_if},
-    upstream::http::reverse::{Fallback, RESPONSE_TYPE, StoredResponse, is_copy},
+    upstream::http::reverse::{Fallback, RESPONSE_TYPE, StoredResponse, is_copy, is_response},
 };
 
 /// Describes the settings that forbid entries, so that a reload can tell whether they have changed.
@@ -67,6 +67,10 @@ async fn is_forbidden(
     let Some(http) = rules.upstream(&proxy.upstream).and_then(|it| it.http()) else {
         return Ok(false);
     };
+    let is_fetched = is_response(view.content_type()) || view.failure().is_some();
+    if is_fetched && proxy.shows_secret(key) {
+        return Ok(true);
+    }
     let is_copy = is_copy(view.content_type());
     if is_copy
         && (proxy.fallback == Fallback::None || proxy.bypass.matches_path(&key[proxy.name.len()..]))
@@ -89,6 +93,7 @@ async fn is_forbidden(
         value.and_then(|it| StoredResponse::of_entry(key, (view.content_type(), &it), None));
     Ok(response.is_some_and(|it| {
         proxy.holds_credential(http, it.request_text())
+            || proxy.shows_secret(it.request_text().target().as_bytes())
             || (is_copy && !proxy.allows_copy(key, &it, policy))
     }))
 }

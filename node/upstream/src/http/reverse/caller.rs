@@ -41,11 +41,18 @@ pub struct CallerCredentials {
     pub(super) headers: HeaderMap,
     /// The query parameters that are credentials, as the caller wrote them.
     pub(super) query: String,
+    /// The target for the origin, if it has values that may be secrets, and that the stored one therefore lacks.
+    pub(super) secret_target: Option<String>,
     secret: Prk,
 }
 
 impl CallerCredentials {
     pub fn new(headers: HeaderMap, query: String) -> Self {
+        Self::with_target(headers, query, None)
+    }
+
+    /// Like [`Self::new`], for a request whose target may itself hold a secret.
+    pub fn with_target(headers: HeaderMap, query: String, secret_target: Option<String>) -> Self {
         let mut fields: Vec<_> = headers.iter().collect();
         fields.sort_by_key(|(name, _)| name.as_str());
         // No part can contain a line break.
@@ -56,11 +63,22 @@ impl CallerCredentials {
                 text.extend_from_slice(part);
             }
         }
+        if let Some(target) = &secret_target {
+            text.extend_from_slice(b"\n\n");
+            text.extend_from_slice(target.as_bytes());
+        }
         Self {
             secret: SALT.extract(&text),
             headers,
             query,
+            secret_target,
         }
+    }
+
+    /// Returns false if there is only a secret target. That may as well name a page, which unrelated callers
+    /// read, so its entry is encrypted but follows the rules of a shared cache.
+    pub fn are_private(&self) -> bool {
+        !self.headers.is_empty() || !self.query.is_empty()
     }
 
     pub fn headers(&self) -> &HeaderMap {

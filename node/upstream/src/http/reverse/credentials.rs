@@ -1,6 +1,6 @@
 //! Recognizes the credentials in a caller's request, and those that are the upstream's own.
 
-use http::header::{ACCEPT_ENCODING, COOKIE, HeaderMap, HeaderName, HeaderValue};
+use http::header::{ACCEPT_ENCODING, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue};
 use subtle::ConstantTimeEq as _;
 use url::{Url, form_urlencoded};
 
@@ -61,6 +61,7 @@ const IDENTIFYING_WORDS: [&str; 15] = [
     "vault",
 ];
 const PAGING_WORDS: [&str; 5] = ["continuation", "cursor", "next", "page", "paging"];
+/// These identify a caller. Other names that suggest a secret, such as `key` and `token`, may only carry state.
 const PARAMETERS: [&str; 11] = [
     "access_token",
     "api-key",
@@ -146,6 +147,13 @@ impl ConfiguredCredentials {
             .iter()
             .map(HeaderName::as_str)
             .chain(parameters)
+    }
+
+    /// Returns the hosts of a proxy's base URLs, and the `Host` that the upstream sends in their place.
+    pub fn hosts(&self) -> Vec<String> {
+        let of_urls = self.urls.iter().flatten().filter_map(Url::host_str);
+        let sent = self.headers.get(HOST).and_then(|host| host.to_str().ok());
+        of_urls.chain(sent).map(str::to_owned).collect()
     }
 
     /// Returns whether a query parameter holds a credential.

@@ -131,7 +131,7 @@ impl Fill<'_> {
             fetched.validators = self.validators(headers);
         }
         fetched.said.tags = fields::tags(headers);
-        if caller.is_some() {
+        if self.request.is_private() {
             freshness::make_private(&mut directives, headers);
         }
         let has_lifetime = self.rules.honours_origin && fetched.said.lifetime.is_some();

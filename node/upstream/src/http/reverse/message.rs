@@ -198,6 +198,12 @@ impl ProxyRequest {
         }
     }
 
+    /// Returns whether the response goes to a cache that only one caller uses.
+    pub fn is_private(&self) -> bool {
+        let caller = self.caller.as_ref();
+        caller.is_some_and(CallerCredentials::are_private)
+    }
+
     pub fn method(&self) -> Method {
         match self.body {
             Some(_) => Method::POST,
@@ -237,6 +243,7 @@ impl ProxyRequest {
         }
         if let Some(caller) = &self.caller {
             headers.extend(caller.headers.clone());
+            target = caller.secret_target.clone().unwrap_or(target);
             if !caller.query.is_empty() {
                 target.push(if target.contains('?') { '&' } else { '?' });
                 target.push_str(&caller.query);
@@ -259,15 +266,25 @@ impl ProxyRequest {
         let Some(caller) = &self.caller else {
             return request;
         };
-        message(b"", &["CALLER ", &caller.query], &caller.headers, &request)
+        // A peer that does not know this line refuses the request, and so never sends a digest to the origin.
+        let target = caller.secret_target.as_ref();
+        let target = target.map_or_else(String::new, |target| format!("TARGET {target}\r\n"));
+        let first_line = ["CALLER ", &caller.query];
+        message(target.as_bytes(), &first_line, &caller.headers, &request)
     }
 
     pub fn decode(text: &Bytes) -> Option<Self> {
-        let Some(mut rest) = text.strip_prefix(b"CALLER ") else {
+        let (mut rest, mut target) = (&text[..], None);
+        if let Some(after) = rest.strip_prefix(b"TARGET ") {
+            rest = after;
+            target = Some(str::from_utf8(line(&mut rest)?).ok()?.to_owned());
+        }
+        let Some(mut rest) = rest.strip_prefix(b"CALLER ") else {
             return Self::read(text, &mut &text[..]);
         };
         let query = str::from_utf8(line(&mut rest)?).ok()?.to_owned();
-        let caller = Some(CallerCredentials::new(read_fields(text, &mut rest)?, query));
+        let headers = read_fields(text, &mut rest)?;
+        let caller = Some(CallerCredentials::with_target(headers, query, target));
         Some(Self {
             caller,
             ..Self::read(text, &mut rest)?
