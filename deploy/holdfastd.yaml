@@ -334,6 +334,9 @@ cluster:
 ##       credential_headers: []
 ##       ## The same for query parameters, besides names such as access_token and api_key.
 ##       credential_parameters: []
+##       ## The values of parameters such as key, token and code may be secrets, so keys hold only a digest, and their responses
+##       ## are refreshed only during reads. List the harmless ones here, such as sort_key, to store them as they are.
+##       plain_parameters: []
 ##       ## If true, the upstream's credential replaces any caller's, so a client with rotating tokens keeps its cache.
 ##       ## The origin then checks no caller: all who may use the proxy act with the upstream's credential.
 ##       replace_credentials: false
@@ -573,6 +576,9 @@ redis:
 security:
   ## If true, listeners that are not on loopback may run without TLS and authentication.
   insecure: false
+  ## Without `auth` or `insecure`, HTTP requests must name an IP address, a local name such as localhost, or a host that this
+  ## file already has. This adds more names, such as cache.example.com or "*.example.com". Can be reloaded.
+  allowed_hosts: []
 
 ## Limits that keep slow or hostile clients from locking others out. The handshake timeout and the header limit also
 ## apply to peers and probes.

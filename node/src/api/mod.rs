@@ -21,14 +21,22 @@ pub mod ready;
 pub(crate) mod relay;
 pub(crate) mod usage;
 
+mod hosts;
 mod json;
 pub(crate) mod layer;
 mod reconnect;
 
-use std::task::{Context, Poll};
+use std::{
+    convert::Infallible,
+    future::ready,
+    task::{Context, Poll},
+};
 
-use ::http::{Request, header::CONTENT_TYPE};
+use ::http::{Request, Response, Version, header::CONTENT_TYPE};
+use futures::future::BoxFuture;
 
+pub(crate) use self::hosts::{AllowedHosts, HostGuard};
+use self::layer::ResponseBody;
 pub(crate) use self::layer::{
     EarlyResponse, FrontEnd, OperationService, ProtocolAdapter, authorization_of,
 };
@@ -43,12 +51,20 @@ const GRPC: &[u8] = b"application/grpc";
 pub(crate) struct ProtocolRouter<G, H> {
     pub(crate) grpc: G,
     pub(crate) http: H,
+    pub(crate) hosts: HostGuard,
 }
+
+type ResponseFuture = BoxFuture<'static, Result<Response<ResponseBody>, Infallible>>;
 
 impl<G, H, B> Service<Request<B>> for ProtocolRouter<G, H>
 where
-    G: Service<Request<B>>,
-    H: Service<Request<B>, Response = G::Response, Error = G::Error, Future = G::Future>,
+    G: Service<
+            Request<B>,
+            Response = Response<ResponseBody>,
+            Error = Infallible,
+            Future = ResponseFuture,
+        >,
+    H: Service<Request<B>, Error = Infallible, Future = ResponseFuture>,
 {
     type Response = G::Response;
     type Error = G::Error;
@@ -62,7 +78,13 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let content_type = request.headers().get(CONTENT_TYPE);
-        if content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC)) {
+        let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC));
+        // gRPC clients send any authority, such as a resolver's name. No browser speaks HTTP/2 without TLS.
+        let is_grpc_client = is_grpc && request.version() == Version::HTTP_2;
+        if !is_grpc_client && let Err(refusal) = self.hosts.check(&request) {
+            return Box::pin(ready(Ok(refusal.map(|body| ResponseBody::new(body, None)))));
+        }
+        if is_grpc {
             self.grpc.call(request)
         } else {
             self.http.call(request)

@@ -195,6 +195,8 @@ pub struct Reads {
 pub struct Security {
     /// Listens beyond loopback without TLS and authentication.
     pub insecure: bool,
+    /// More names that a node without authentication accepts as `Host`. `*.` begins a pattern.
+    pub allowed_hosts: Vec<String>,
 }
 
 /// The TLS configuration of each listener; `None` means plaintext.
@@ -306,7 +308,10 @@ impl Config {
                 self.policies.node.redis != new.policies.node.redis
                     || redis.master_names != new_redis.master_names,
             ),
-            ("`security`", self.security != new.security),
+            (
+                "`security.insecure`",
+                self.security.insecure != new.security.insecure,
+            ),
         ];
         let changed = changed.into_iter().filter(|(_, changed)| *changed);
         changed.map(|(section, _)| section).collect()

@@ -73,7 +73,7 @@ pub(super) const AUTOPILOT: SectionKeys = SectionKeys::new(&["promote", "replace
 pub(super) const STORAGE: SectionKeys =
     SectionKeys::new(&["engine", "max_bytes", "log_keep_entries", "log_keep_bytes"]);
 pub(super) const READS: SectionKeys = SectionKeys::new(&["session_wait"]);
-pub(super) const SECURITY: SectionKeys = SectionKeys::new(&["insecure"]);
+pub(super) const SECURITY: SectionKeys = SectionKeys::new(&["insecure", "allowed_hosts"]);
 pub(super) const DRAIN: SectionKeys = SectionKeys::new(&["endpoints_lag"]);
 pub(super) const LOGGING: SectionKeys = SectionKeys::new(&["requests", "slow", "redact_keys"]);
 
@@ -335,8 +335,20 @@ fn default_name(data_dir: &Path, engine: Engine, place: &Place, problems: &Probl
 }
 
 fn security(mut fields: Fields<'_>) -> Security {
+    let hosts = fields.texts("allowed_hosts");
+    for Located { value, place } in &hosts {
+        let name = value.strip_prefix("*.").unwrap_or(value);
+        let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        if name.is_empty() || name.starts_with('.') || !name.bytes().all(is_of_name) {
+            let reason = format!(
+                "`security.allowed_hosts`: `{value}` is not a host name; write it like `cache.example.com` or `*.example.com`, without a scheme or a port"
+            );
+            fields.problems.add(place, reason);
+        }
+    }
     Security {
         insecure: fields.boolean("insecure").unwrap_or(false),
+        allowed_hosts: hosts.into_iter().map(|host| host.value).collect(),
     }
 }
 

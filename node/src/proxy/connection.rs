@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     api::{
+        HostGuard,
         http::{SANDBOX_POLICY, is_cross_origin, problem},
         layer::ResponseBody,
     },
@@ -42,6 +43,7 @@ type ServeFuture = Either<Ready<Served>, BoxFuture<'static, Served>>;
 pub(crate) struct ProxyConnection {
     proxy: Arc<Proxy>,
     session: HttpSession,
+    hosts: HostGuard,
 }
 
 /// The first asynchronous stage of an admitted request.
@@ -51,24 +53,37 @@ enum NextStage {
 }
 
 impl ProxyConnection {
-    pub(crate) fn new(proxy: &Arc<Proxy>, caller: &Caller) -> Arc<Self> {
+    pub(crate) fn new(proxy: &Arc<Proxy>, caller: &Caller, hosts: HostGuard) -> Arc<Self> {
         Arc::new(Self {
             session: HttpSession::new(&proxy.node.operations, caller),
             proxy: proxy.clone(),
+            hosts,
         })
     }
 
     pub(crate) fn serve(self: &Arc<Self>, request: Request<Incoming>) -> ServeFuture {
+        if let Err(refusal) = self.hosts.check_with(&request, || self.origin_hosts()) {
+            return self.at_once(self.refuse(*refusal), &Trace::Outside);
+        }
         if is_cross_origin(&request) {
-            return self.at_once(self.refuse(problem::cross_origin()));
+            return self.at_once(self.refuse(problem::cross_origin()), &Trace::Outside);
         }
         let (head, body) = request.into_parts();
         let body = CallerBody::of(&head, body, &self.proxy.node.operations);
         let trace = Trace::of_client(&head.headers, || {
-            telemetry::request::span(method_of(is_write(&head)).rpc().unwrap_or_default())
+            telemetry::request::proxy_span(&self.proxy.name, &head.method)
         });
         let begun = trace.enter(|| self.begin(head, body, &trace));
-        begun.unwrap_or_else(|refusal| self.at_once(self.refuse(*refusal)))
+        begun.unwrap_or_else(|refusal| self.at_once(self.refuse(*refusal), &trace))
+    }
+
+    /// Returns the origin's names, under which clients may address the proxy.
+    fn origin_hosts(&self) -> Vec<String> {
+        let rules = self.proxy.cache.rules();
+        let mut proxies = rules.policy_set().node.proxies.iter();
+        let own = proxies.find(|settings| settings.name == self.proxy.name);
+        let http = own.and_then(|settings| rules.upstream(&settings.upstream)?.http());
+        http.map_or_else(Vec::new, |http| http.credentials.hosts())
     }
 
     fn begin(
@@ -85,14 +100,16 @@ impl ProxyConnection {
         if let NextStage::Run(treatment) = next
             && let Some(hit) = self.fresh_hit(&request, treatment, trace)
         {
-            return Ok(self.at_once(hit));
+            return Ok(self.at_once(hit, trace));
         }
         // A thread has only a few guards that leave the reference count alone.
         request.rules = Guard::from_inner(Arc::clone(&request.rules));
         let (connection, trace) = (self.clone(), trace.clone());
         Ok(Either::Right(Box::pin(async move {
             let served = connection.resume(&mut request, next, &trace).await;
-            Ok(served.unwrap_or_else(|refusal| connection.refuse(*refusal)))
+            let response = served.unwrap_or_else(|refusal| connection.refuse(*refusal));
+            telemetry::request::responded(trace.span(), response.status());
+            Ok(response)
         })))
     }
 
@@ -174,7 +191,8 @@ impl ProxyConnection {
         refusal.map(|body| ResponseBody::new(body, None))
     }
 
-    fn at_once(&self, response: Response<ResponseBody>) -> ServeFuture {
+    fn at_once(&self, response: Response<ResponseBody>, trace: &Trace) -> ServeFuture {
+        telemetry::request::responded(trace.span(), response.status());
         self.session.caller().note_ready_response();
         Either::Left(ready(Ok(response)))
     }

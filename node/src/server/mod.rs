@@ -38,7 +38,7 @@ use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
 use crate::{
     api::{
-        ClosePolicy, OperationService, ProtocolRouter, Reconnect,
+        AllowedHosts, ClosePolicy, HostGuard, OperationService, ProtocolRouter, Reconnect,
         admin::{self, AdminService, AdminState, ConditionMonitor, DataPolicy, GuardedFrontEnd},
         diagnosis::Diagnosis,
         fanout::fanout_service,
@@ -165,6 +165,7 @@ struct NodeComponents {
     shown: Arc<AdminState>,
     diagnosis: Arc<Diagnosis>,
     cachish: Arc<CachishPaths>,
+    allowed_hosts: Arc<ArcSwap<AllowedHosts>>,
     rules: CurrentRules,
     /// Resources shared by the upstreams.
     shared: Shared,
@@ -281,6 +282,7 @@ impl Node {
             operations,
             diagnosis: Diagnosis::new(&config, shown.clone()),
             cachish: Arc::default(),
+            allowed_hosts: Arc::default(),
             shown,
             rules,
             shared,
@@ -530,12 +532,14 @@ impl NodeComponents {
         let (cache, operations) = (self.cache.clone(), self.operations.clone());
         let (handler, front_end) = (self.http_handler(), Http::new(self.cachish.clone()));
         let closing = ClosePolicy::new(self.replicas.clone());
+        let allowed_hosts = self.allowed_hosts.clone();
         let service = move |caller: &Caller| {
             let session = Arc::new(HttpSession::new(&operations, caller));
             let calls = OperationService::new(routes.clone(), grpc::Grpc, session.clone());
             let router = ProtocolRouter {
                 grpc: grpc::GetService::new(calls, cache.clone(), session.clone()),
                 http: OperationService::new(handler.clone(), front_end.clone(), session),
+                hosts: HostGuard::new(&allowed_hosts, caller),
             };
             Reconnect::new(router, &closing, caller)
         };
@@ -644,10 +648,13 @@ impl NodeComponents {
             operations: self.operations.clone(),
         };
         let (routes, handler) = (admin::router(self.shown.clone()), self.http_handler());
+        let allowed_hosts = self.allowed_hosts.clone();
         let service = move |caller: &Caller| {
             let session = Arc::new(HttpSession::new(&guarded.operations, caller));
             let data = OperationService::new(handler.clone(), guarded.clone(), session);
-            net::with_caller(AdminService::new(routes.clone(), data), caller.clone())
+            let hosts = HostGuard::new(&allowed_hosts, caller);
+            let service = AdminService::new(routes.clone(), data, hosts);
+            net::with_caller(service, caller.clone())
         };
         let known = self.listeners.admin.clone();
         ServerHandle::start(self.metrics.clone(), |drain, close| {

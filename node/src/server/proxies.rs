@@ -4,7 +4,7 @@ use futures::{FutureExt as _, future::join_all};
 
 use super::{NodeComponents, client_windows};
 use crate::{
-    api::{ClosePolicy, Reconnect},
+    api::{ClosePolicy, HostGuard, Reconnect},
     config::Config,
     net::{self, Caller, Protocol, ServerHandle, TcpListener},
     proxy::{Proxy, ProxyConnection},
@@ -29,8 +29,10 @@ impl NodeComponents {
         Some(ServerHandle::start(self.metrics.clone(), |drain, close| {
             let served = join_all(proxies.into_iter().zip(listeners).map(|(proxy, listener)| {
                 let closing = ClosePolicy::new(self.replicas.clone());
+                let allowed_hosts = self.allowed_hosts.clone();
                 let service = move |caller: &Caller| {
-                    let connection = ProxyConnection::new(&proxy, caller);
+                    let hosts = HostGuard::new(&allowed_hosts, caller);
+                    let connection = ProxyConnection::new(&proxy, caller, hosts);
                     let serve = move |request| connection.serve(request);
                     Reconnect::new(tower::service_fn(serve), &closing, caller)
                 };

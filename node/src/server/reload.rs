@@ -10,7 +10,7 @@ use holdfast_raft::MaxFeatureLevel;
 
 use super::{Node, NodeComponents, discovery_settings, disk, engine, memory, upstreams};
 use crate::{
-    api::admin::DataPolicy,
+    api::{AllowedHosts, admin::DataPolicy},
     config::{Config, ConfigError},
 };
 
@@ -86,6 +86,7 @@ impl NodeComponents {
     pub(super) fn apply_security(&self, config: &Config) {
         let rules = self.rules.load_full();
         self.cachish.set(config.cachish.clone());
+        self.allowed_hosts.store(AllowedHosts::new(config).into());
         self.replicas.set_failover_after(config.failover_after());
         self.listeners.allow(&memory::listener_limits(config));
         self.operations.allow(config.limits);

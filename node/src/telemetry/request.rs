@@ -1,5 +1,6 @@
-//! The span of a request, following OpenTelemetry's RPC conventions. It holds no request content.
+//! The span of a request, following OpenTelemetry's conventions for RPC or HTTP. It holds no request content.
 
+use http::{Method, StatusCode};
 use tracing::{Span, field::Empty};
 
 use crate::error::Code;
@@ -17,6 +18,38 @@ pub(crate) fn span(method: &str) -> Span {
         "error.type" = Empty,
         holdfast.state = Empty,
     )
+}
+
+/// Creates the span of a request to a proxy.
+pub(crate) fn proxy_span(proxy: &str, method: &Method) -> Span {
+    // A caller can make up any method, and span names must be few.
+    let (name, method) = match method.as_str() {
+        known @ ("CONNECT" | "DELETE" | "GET" | "HEAD" | "OPTIONS" | "PATCH" | "POST" | "PUT"
+        | "QUERY" | "TRACE") => (known, known),
+        _ => ("HTTP", "_OTHER"),
+    };
+    tracing::info_span!(
+        "request",
+        otel.name = format!("{name} {proxy}"),
+        otel.kind = "server",
+        otel.status_code = Empty,
+        http.request.method = method,
+        http.response.status_code = Empty,
+        "error.type" = Empty,
+        holdfast.proxy = proxy,
+        holdfast.state = Empty,
+    )
+}
+
+/// Records the status of a proxy's response, if its request has a span.
+pub(crate) fn responded(span: Option<&Span>, status: StatusCode) {
+    let Some(span) = span else {
+        return;
+    };
+    span.record("http.response.status_code", i64::from(status.as_u16()));
+    if status.is_server_error() {
+        span.record("otel.status_code", "ERROR");
+    }
 }
 
 /// Records the outcome and the end time. `state` is empty if the response has none.

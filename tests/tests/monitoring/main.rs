@@ -20,11 +20,7 @@ use holdfast_node::telemetry::methods::{Kind, Method};
 use holdfast_proto::verdict::{Condition, VOTER_OUTAGE_MAX};
 use serde_json::{Value, json};
 
-use self::{
-    dashboard::Dashboard,
-    expression::series,
-    promtool::{in_its_format, promtool},
-};
+use self::{dashboard::Dashboard, expression::series, promtool::promtool};
 
 /// The series that come from Prometheus itself or from the Helm chart.
 const NOT_OURS: [&str; 3] = ["up", "ALERTS", "holdfast:release:running"];
@@ -243,7 +239,7 @@ async fn rules_and_dashboards_use_existing_metrics() -> anyhow::Result<()> {
 
     let pages = live::pages().await?;
     for page in &pages {
-        promtool(&["check", "metrics"], &in_its_format(page))?;
+        promtool(&["check", "metrics"], page)?;
     }
     let there: BTreeSet<&str> = pages
         .iter()

@@ -5,6 +5,7 @@
 //! data through the same REST front end as on the client port, behind [`guard`].
 
 mod conditions;
+mod exposition;
 mod guard;
 mod memory;
 mod page;
@@ -12,6 +13,7 @@ mod scrape;
 
 use std::{
     convert::Infallible,
+    future::ready,
     sync::Arc,
     task::{Context, Poll},
 };
@@ -20,7 +22,10 @@ use axum::{
     BoxError, Router,
     body::Body,
     extract::State,
-    http::{Request, StatusCode, header::CONTENT_TYPE},
+    http::{
+        HeaderMap, Request, StatusCode,
+        header::{CONTENT_TYPE, VARY},
+    },
     response::{IntoResponse, Response},
     routing::get,
 };
@@ -35,12 +40,18 @@ pub(crate) use self::{
     guard::{DataPolicy, GuardedFrontEnd},
 };
 use crate::{
-    api::ready::{Checks, Readiness},
+    api::{
+        HostGuard,
+        ready::{Checks, Readiness},
+    },
     net::Listeners,
     refresh::Refresher,
     request::Operations,
-    telemetry::metrics::{self, Metrics},
+    telemetry::metrics::Metrics,
 };
+
+/// These need no credentials on any node, so they answer under any name that a prober or a scraper uses.
+const PUBLIC_PATHS: [&str; 5] = ["/livez", "/readyz", "/readyz/write", "/metrics", "/version"];
 
 /// The components that probes and metrics report on.
 pub(crate) struct AdminState {
@@ -56,11 +67,16 @@ pub(crate) struct AdminState {
 pub(crate) struct AdminService<D> {
     own: Router,
     front_end: D,
+    hosts: HostGuard,
 }
 
 impl<D> AdminService<D> {
-    pub(crate) fn new(own: Router, front_end: D) -> Self {
-        Self { own, front_end }
+    pub(crate) fn new(own: Router, front_end: D, hosts: HostGuard) -> Self {
+        Self {
+            own,
+            front_end,
+            hosts,
+        }
     }
 }
 
@@ -79,6 +95,11 @@ where
     }
 
     fn call(&mut self, request: Request<Incoming>) -> Self::Future {
+        if !PUBLIC_PATHS.contains(&request.uri().path())
+            && let Err(refusal) = self.hosts.check(&request)
+        {
+            return Box::pin(ready(Ok(refusal.map(Body::new))));
+        }
         if request.uri().path().starts_with("/v1/") {
             let answer = self.front_end.call(request);
             return Box::pin(async move { Ok(answer.await?.map(Body::new)) });
@@ -115,15 +136,16 @@ fn probe(checks: &Checks) -> Response {
     (status, format!("{checks}\n")).into_response()
 }
 
-async fn scrape(State(shown): State<Arc<AdminState>>) -> Response {
-    match shown.scrape().await {
-        Some(text) => ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
-        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
+async fn scrape(State(shown): State<Arc<AdminState>>, request: HeaderMap) -> Response {
+    let Some(page) = shown.scrape().await else {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    };
+    let (content_type, text) = exposition::negotiate(&request, page);
+    ([(CONTENT_TYPE, content_type), (VARY, "accept")], text).into_response()
 }
 
 impl AdminState {
-    /// Renders the `/metrics` response.
+    /// Renders all metrics in the OpenMetrics format.
     pub(crate) async fn scrape(self: Arc<Self>) -> Option<String> {
         // Sizes are read from the disk.
         let scraped = holdfast_raft::task::blocking(move || {

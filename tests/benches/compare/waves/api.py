@@ -15,7 +15,7 @@ from .workloads import Exchange, ProxyGets
 LARGE_BYTES = 10_000
 REQUEST = (
     b"%s %s HTTP/1.1\r\n"
-    b"Host: api.example.com\r\n"
+    b"Host: my-api.internal\r\n"
     b"User-Agent: python-requests/2.32.3\r\n"
     b"Accept: application/json\r\n"
     b"Accept-Encoding: gzip, deflate, br\r\n"

@@ -229,7 +229,7 @@ async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
 #[ignore = "needs nginx, openssl, chromium, Python packages"]
 async fn browser_works_behind_an_nginx_path_prefix() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
-    let extra = users(&origin, "", ", ttl: 1h");
+    let extra = users(&origin, "", ", ttl: 1h") + "\nsecurity: {allowed_hosts: [cache.test]}";
     let cluster = in_process()
         .in_memory()
         .nodes(1, 1)

@@ -12,6 +12,7 @@ use holdfast_proto::{
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Behaviour, Gate, Origin},
+    web::Web,
     wire::{state, text},
 };
 use tokio::task::JoinSet;
@@ -140,8 +141,11 @@ impl<'c> Baseline<'c> {
 
 /// One scrape, as a scraper reads it. Shows nothing of what is stored or how it is got.
 async fn scrape(cluster: &Cluster, node: usize) -> anyhow::Result<Exposition> {
-    let (status, body) = cluster.admin(node, "/metrics").await?;
-    ensure!(status == 200, "/metrics answered {status}");
+    let scraper =
+        Web::new(cluster.addresses(node).admin).with("accept", "application/openmetrics-text");
+    let response = scraper.get("/metrics").await?;
+    ensure!(response.status() == 200, "/metrics answered {response:?}");
+    let body = String::from_utf8_lossy(response.body());
     for hidden in [KEY, VALUE, FETCHED, SECRET, "user/"] {
         ensure!(!body.contains(hidden), "`{hidden}` is in\n{body}");
     }

@@ -16,7 +16,7 @@ pub(crate) struct Message {
 
 impl Message {
     pub(crate) fn request(method: &str, target: &str) -> Self {
-        Self::new(format!("{method} {target} HTTP/1.1")).with("host", "api.test")
+        Self::new(format!("{method} {target} HTTP/1.1")).with("host", "localhost")
     }
 
     pub(crate) fn response(status: u16) -> Self {

@@ -14,9 +14,10 @@ use anyhow::{Context, ensure};
 use futures::{StreamExt as _, future::try_join_all};
 use holdfast_proto::v1::{self, cache_service_client::CacheServiceClient};
 use holdfast_tests::{
-    cluster::{Cluster, free_port_and, until},
+    cluster::{Cluster, free_port_and, free_ports, until},
     origin::{Behaviour, Origin},
     speed,
+    web::Web,
 };
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
@@ -202,6 +203,34 @@ async fn start(
             .await?;
     }
     cluster.settle().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn proxied_request_has_an_http_span() -> anyhow::Result<()> {
+    let collector = Collector::start().await?;
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::text(FETCHED));
+    let listen = free_ports(1)?[0];
+    let extra = format!(
+        "upstreams: {{api: {{http: {{url: '{}'}}}}}}\nproxies: {{api: {{listen: '{listen}', upstream: api, allow_writes: true}}}}",
+        origin.url("/"),
+    );
+    let mut cluster = processes().nodes(1, 1).extra(extra).configure()?;
+    start(&mut cluster, collector.address, &[]).await?;
+    for (method, trace) in [("GET", GET), ("POST", SET)] {
+        let caller = Web::new(listen).with("traceparent", &format!("00-{trace}-{CALLER}-01"));
+        ensure!(caller.send(method.parse()?, "/a", "").await?.status() == 200);
+        let name = format!("{method} api");
+        let span = collector.span(trace, &cluster.name(0), &name).await?;
+        assert_eq!(attribute(&span.attributes, "http.request.method"), method);
+        let has = |start| {
+            span.attributes
+                .iter()
+                .any(|pair| pair.key.starts_with(start))
+        };
+        ensure!(has("http.response.status_code") && !has("rpc."), "{span:?}");
+    }
+    cluster.stop().await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
