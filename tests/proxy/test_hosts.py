@@ -1,10 +1,11 @@
 """Without authentication, a node refuses the names that a web page could point at its loopback ports."""
 
 import hashlib
+import json
 import subprocess
 
 import pytest
-from api import FRESH, call
+from api import FRESH, call, until
 
 FOREIGN = [
     "shop.example",
@@ -92,6 +93,25 @@ def test_http2_and_grpc(start, origin):
     ]
     assert status(node.client_port, *grpc, "--http1.1") == 403
     assert status(node.client_port, *grpc, "--http2-prior-knowledge") == 200
+
+
+def test_allowed_hosts_are_checked_and_reloaded(start, origin):
+    [node] = start(origin)
+    path, new = (node.data_dir.with_suffix(suffix) for suffix in (".yaml", ".new"))
+
+    def allow(host):
+        new.write_text(
+            json.dumps(
+                json.loads(path.read_text()) | {"security": {"allowed_hosts": [host]}}
+            )
+        )
+        new.replace(path)
+
+    allow("https://shop.example")
+    until(lambda: "is not a host name" in node.log.read_text())
+    assert statuses(node, "shop.example") == [403] * 4
+    allow("shop.example")
+    until(lambda: statuses(node, "shop.example") == [200] * 4)
 
 
 def test_insecure_node_serves_any_name(start, origin):
