@@ -32,6 +32,7 @@ const FORMAT_3_MAGIC: &[u8] = b"holdfast image 3\n";
 const MAGIC_PREFIX: &[u8] = b"holdfast image ";
 /// The number of file bytes between two checksums.
 pub const PART_BYTES: usize = 512 << 10;
+const LINEAGE_DIGITS: usize = 16;
 const CHECKSUM_BYTES: usize = 8;
 /// Bounds the allocation for a corrupt length. A header lists at most a few thousand files.
 const HEADER_BYTES_MAX: usize = 16 << 20;
@@ -122,6 +123,18 @@ pub fn describe(header: &ImageHeader) -> v1::RecoveryImage {
         slot_rule: header.slot_rule().name().to_owned(),
         shards: shards.collect(),
     }
+}
+
+/// Returns the part of a cluster's ID that a restore or recovery passes on: its last 16 digits.
+pub fn lineage(cluster_id: &str) -> &str {
+    let start = cluster_id.len().saturating_sub(LINEAGE_DIGITS);
+    cluster_id.get(start..).unwrap_or(cluster_id)
+}
+
+/// Returns whether `image` is of the same cluster as `other`, or of a later one with the same lineage.
+pub fn succeeds(image: &ImageHeader, other: &ImageHeader) -> bool {
+    image.cluster_id == other.cluster_id
+        || lineage(&image.cluster_id) == lineage(&other.cluster_id) && image.epoch > other.epoch
 }
 
 /// Returns the size of a file with its checksums.

@@ -35,7 +35,7 @@ pub(super) enum Failure {
     },
     #[error(transparent)]
     Call(#[from] Error),
-    /// The CLI refused a membership change, based on the cluster's status.
+    /// The CLI refused a change, based on the cluster's status or its backups.
     #[error("{0}")]
     Refused(String),
     /// An operation of several requests did not finish in time.

@@ -1,12 +1,19 @@
-//! A directory of snapshots that are named by their time, of which only the newest are kept. Files
-//! with other names are never deleted.
+//! A directory of snapshots that are named by their time, of which only the newest are kept.
+//!
+//! A cluster deletes only its own snapshots and those of its predecessors, and takes `latest.snap` over only from
+//! them. One that has formed again without its data therefore cannot displace the backups of that data.
 
 use std::{
-    fs,
+    fs::{self, File},
     io::{self, ErrorKind},
     num::NonZeroUsize,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
+};
+
+use holdfast_proto::{
+    image::{self, ImageReader},
+    peer::ImageHeader,
 };
 
 use super::{
@@ -47,9 +54,33 @@ impl SnapshotDirectory {
         self.path.join(format!("holdfast-{time}.snap"))
     }
 
-    /// Links `latest.snap` to `saved`, and deletes the oldest snapshots. `saved` always stays, even
-    /// if a wrong clock makes it look old.
-    pub(super) fn rotate(&self, saved: &Path) -> io::Result<()> {
+    /// Refuses a snapshot that would take `latest.snap` from another cluster.
+    pub(super) fn check_owner(&self, new: &ImageHeader) -> Result<(), Failure> {
+        let latest = self.path.join(LATEST);
+        if !latest.is_symlink() {
+            return Ok(());
+        }
+        // If the link's target is lost or damaged, the newest other snapshot stands in for it.
+        let snapshots = self
+            .snapshots()
+            .map_err(|why| Failure::file(&self.path, why))?;
+        let mut candidates = [&latest].into_iter().chain(snapshots.iter().rev());
+        match candidates.find_map(|path| header(path).ok()) {
+            Some(old) if !image::succeeds(new, &old) => Err(Failure::Refused(format!(
+                "nothing was saved: `{}` is a backup of cluster {}, and this is cluster {}, which was not restored from it. \
+                 If this cluster has lost its data, restore that backup. Otherwise save to another directory, \
+                 or remove the link {LATEST} to start anew beside the old snapshots",
+                latest.display(),
+                old.cluster_id,
+                new.cluster_id
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Links `latest.snap` to `saved`, and deletes the oldest snapshots of its cluster and that one's predecessors.
+    /// `saved` always stays, even if a wrong clock makes it look old.
+    pub(super) fn rotate(&self, saved: &Path, new: &ImageHeader) -> io::Result<()> {
         let report = |action: &str, path: &Path| {
             print_stderr(&safe(&format!("{action} {}", path.display())))
         };
@@ -59,14 +90,20 @@ impl SnapshotDirectory {
             print_stderr(&format!("warning: {LATEST} was not updated: {error}"));
         }
         let mut others = Vec::new();
-        for entry in fs::read_dir(&self.path)? {
-            let entry = entry?;
-            let is_snapshot = entry.file_name().to_str().is_some_and(is_snapshot_name);
-            if is_snapshot && entry.file_type()?.is_file() && entry.path() != saved {
-                others.push(entry.path());
-            }
+        for path in self.snapshots()?.into_iter().filter(|path| path != saved) {
+            let why = match header(&path) {
+                Ok(old) if image::succeeds(new, &old) => {
+                    others.push(path);
+                    continue;
+                }
+                Ok(old) => format!("it belongs to another cluster, {}", old.cluster_id),
+                Err(error) => error.to_string(),
+            };
+            let path = path.display();
+            print_stderr(&safe(&format!(
+                "warning: {path} stays until you delete it: {why}"
+            )));
         }
-        others.sort_unstable();
         let (old, kept) = others.split_at(others.len().saturating_sub(self.keep.get() - 1));
         for path in old {
             fs::remove_file(path)?;
@@ -74,6 +111,20 @@ impl SnapshotDirectory {
         }
         kept.iter().for_each(|path| report("kept", path));
         Ok(())
+    }
+
+    /// Returns the regular files with a snapshot's name, oldest first.
+    fn snapshots(&self) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(&self.path)? {
+            let entry = entry?;
+            let is_snapshot = entry.file_name().to_str().is_some_and(is_snapshot_name);
+            if is_snapshot && entry.file_type()?.is_file() {
+                paths.push(entry.path());
+            }
+        }
+        paths.sort_unstable();
+        Ok(paths)
     }
 
     fn link_latest(&self, saved: &Path) -> io::Result<()> {
@@ -89,6 +140,11 @@ impl SnapshotDirectory {
         symlink(saved.file_name().unwrap_or_default(), &staged)?;
         fs::rename(staged, latest)
     }
+}
+
+fn header(path: &Path) -> io::Result<ImageHeader> {
+    let reader = ImageReader::open(File::open(path)?).map_err(io::Error::other)?;
+    Ok(reader.header().clone())
 }
 
 fn is_snapshot_name(name: &str) -> bool {

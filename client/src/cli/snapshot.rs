@@ -37,7 +37,8 @@ pub(super) enum SnapshotCommand {
         #[arg(value_parser = paths::parser())]
         file: PathBuf,
         /// Treat the path as a directory: save a file that is named by its time, link latest.snap
-        /// to it, then delete all but the newest N snapshots
+        /// to it, then delete all but the newest N snapshots of this cluster and its predecessors.
+        /// Fails if latest.snap belongs to another cluster
         #[arg(long, value_name = "N")]
         keep: Option<NonZeroUsize>,
     },
@@ -114,10 +115,11 @@ async fn save(
         download_verified(saved, &file, write).await?
     };
     if let Some(directory) = directory {
+        directory.check_owner(&checked.0)?;
         let path = directory.path_for(&instant(checked.0.saved_at_ms));
         destination.rename(&path).map_err(write_error)?;
         destination.finish().map_err(write_error)?;
-        let rotated = directory.rotate(&path);
+        let rotated = directory.rotate(&path, &checked.0);
         rotated.map_err(|why| Failure::input("cannot delete old snapshots", why))?;
     } else {
         destination.finish().map_err(write_error)?;

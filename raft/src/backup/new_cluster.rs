@@ -32,6 +32,7 @@ use crate::{
 
 /// The data of the cluster from which a new one is created.
 pub(super) struct OldCluster {
+    pub(super) cluster_id: String,
     /// By shard. With a map, all but shard 0 may be missing.
     pub(super) states: Vec<Option<Arc<State>>>,
     /// It may be for another shard count, after `reshard`.
@@ -63,6 +64,7 @@ pub(super) fn create_cluster(
     clock: &Clock,
 ) -> io::Result<(IdentityRecord, Founded)> {
     let OldCluster {
+        cluster_id,
         states,
         map,
         keeps_pause,
@@ -96,7 +98,7 @@ pub(super) fn create_cluster(
         placement,
     };
     let cluster = ClusterRecord {
-        cluster_id: identity::random_cluster_id(),
+        cluster_id: identity::successor_cluster_id(&cluster_id),
         epoch: epoch::after(epoch, clock.wall_ms()),
         shards: u32::try_from(states.len()).map_err(io::Error::other)?,
         node_id: member.id,

@@ -195,6 +195,7 @@ fn build(
         members.map(|member| member.name.clone()).collect()
     };
     let old = OldCluster {
+        cluster_id: cluster.cluster_id.clone(),
         keeps_pause: false,
         states,
         map: in_state.placement.clone().or(joined_with),

@@ -342,6 +342,7 @@ impl<'a> Restore<'a> {
                 return Err(invalid_data("shard 0 of the snapshot has no shard map"));
             }
             let old = OldCluster {
+                cluster_id: header.cluster_id.clone(),
                 states,
                 map,
                 keeps_pause: placement.is_some(),

@@ -278,6 +278,12 @@ pub(crate) fn random_cluster_id() -> String {
     format!("{high:016x}{low:016x}")
 }
 
+/// Returns a random ID for a cluster that is created from the data of cluster `old`. It has the same lineage.
+pub(crate) fn successor_cluster_id(old: &str) -> String {
+    let lineage = holdfast_proto::image::lineage(old);
+    format!("{:016x}{lineage}", rand::random::<u64>())
+}
+
 /// An exclusive lock on a data directory, released on drop.
 pub(crate) struct DirectoryLock(File);
 
