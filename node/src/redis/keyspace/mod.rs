@@ -1,14 +1,12 @@
 //! The commands that act on a whole database: selecting, flushing, listing and counting. A cluster
 //! client with the real slot ranges lists and counts only this node's part of it.
 
+mod flush;
 mod list;
 mod pattern;
 
 use bytes::Bytes;
-use holdfast_proto::{
-    database::{Database, MARKER},
-    v1::{self, delete_request::Target},
-};
+use holdfast_proto::v1;
 
 pub(crate) use self::pattern::Pattern;
 use super::{
@@ -16,7 +14,7 @@ use super::{
     reply::{CommandError, Reply},
     session::Session,
 };
-use crate::{cache::Mutation, error::Error, telemetry::methods::Method};
+use crate::telemetry::methods::Method;
 
 /// Runs a command. `name` is in upper case.
 pub(super) async fn answer(
@@ -31,7 +29,7 @@ pub(super) async fn answer(
         }
         (b"FLUSHDB" | b"FLUSHALL", options) => {
             check_flush_options(options)?;
-            Box::pin(flush(session, name == b"FLUSHALL")).await?;
+            Box::pin(flush::flush(session, name == b"FLUSHALL")).await?;
             Ok(Reply::OK)
         }
         (b"KEYS", [pattern]) => Box::pin(list::keys(session, pattern)).await,
@@ -51,27 +49,6 @@ fn check_flush_options(options: &[Bytes]) -> Result<(), CommandError> {
         }
         _ => Err(CommandError::SYNTAX),
     }
-}
-
-/// Deletes the selected database with one barrier, or all databases with two.
-async fn flush(session: &mut Session, flushes_all: bool) -> Result<(), Error> {
-    let delete = |target| {
-        Mutation::Delete(v1::DeleteRequest {
-            target: Some(target),
-            ..Default::default()
-        })
-    };
-    let target = if flushes_all || session.database == Database::DEFAULT {
-        Target::All(true)
-    } else {
-        Target::Prefix(session.database.stored(&Bytes::new()))
-    };
-    session.write(delete(target)).await?;
-    if flushes_all {
-        let others = delete(Target::Prefix(Bytes::from_static(MARKER)));
-        session.write(others).await.map_err(Error::maybe_applied)?;
-    }
-    Ok(())
 }
 
 /// Counts the keys that the client may read.

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use holdfast_proto::{
-    limits::{DEADLINE_DEFAULT, REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
+    limits::{DEADLINE_DEFAULT, ENTRY_COMMANDS_MAX, REDIS_TXN_ITEMS_MAX, TXN_BYTES_MAX},
     peer::{TxnError, TxnOpResult, TxnOutcome},
     reason, v1,
 };
@@ -78,6 +78,47 @@ impl Session {
         let result = self.write_all(vec![(vec![mutation], false)]).await.pop();
         let written = result.transpose()?.and_then(|mut written| written.pop());
         written.ok_or_else(missing_result)
+    }
+
+    /// Commits `parts` in place of `whole`, which is the request that is authorized, charged and recorded. The last
+    /// part must span all shards, so that its token covers the others.
+    pub(in crate::redis) async fn write_in_parts(
+        &mut self,
+        whole: &Mutation,
+        mut parts: Vec<Mutation>,
+    ) -> Result<(), Error> {
+        // As for other long commands, each batch that commits earns the next one a new deadline.
+        let (resp, mut deadline) = (self.resp.clone(), self.deadline.clone());
+        let later_batches = (parts.len() / ENTRY_COMMANDS_MAX) as u32;
+        self.deadline = resp
+            .clock
+            .deadline(deadline.left() + DEADLINE_DEFAULT * later_batches);
+        let operation = self.begin(whole.method(), whole);
+        self.deadline = deadline.clone();
+        let (operation, writes) = (operation?, resp.cache.writes());
+        let commit = async {
+            let mut written = CommandWrites {
+                result: Ok(Vec::new()),
+                may_be_applied: false,
+            };
+            while !parts.is_empty() && written.result.is_ok() {
+                let batch = parts.drain(..parts.len().min(ENTRY_COMMANDS_MAX)).collect();
+                for result in writes.write_batch(batch, WriteOrder::Any, &deadline).await {
+                    written.add(result);
+                }
+                deadline = operation.call().deadline.at_most(DEADLINE_DEFAULT);
+            }
+            vec![written.finish()]
+        };
+        let result = operation
+            .run_batch(Box::pin(commit))
+            .await
+            .pop()
+            .transpose();
+        let result =
+            result.and_then(|all| all.and_then(|mut all| all.pop()).ok_or_else(missing_result));
+        self.note_result(&WrittenKeys::All, &result);
+        result.map(drop)
     }
 
     /// Commits a transaction. The outcome has all its results.

@@ -10,7 +10,13 @@ use holdfast_tests::{
 };
 
 use super::{holders, placed, remote_key, shard_of, until_settled};
-use crate::{api::proxy::add_proxies, in_process};
+use crate::{
+    api::{
+        proxy::add_proxies,
+        resp::connection::{RespConnection, RespReply},
+    },
+    in_process,
+};
 
 const NODES: usize = 5;
 
@@ -20,7 +26,10 @@ async fn start_proxied(origin: &Origin) -> anyhow::Result<(Cluster, Vec<Web>)> {
         "upstreams: {{api: {{http: {{url: \"{}\"}}}}}}",
         origin.url("/")
     );
-    let mut cluster = placed(in_process(), NODES, 7).extra(upstream).configure()?;
+    let mut cluster = placed(in_process(), NODES, 7)
+        .resp()
+        .extra(upstream)
+        .configure()?;
     let ports = add_proxies(&cluster)?;
     cluster.start_together(&Vec::from_iter(0..NODES)).await?;
     Ok((cluster, ports.into_iter().map(Web::new).collect()))
@@ -170,5 +179,32 @@ async fn write_is_retried_only_in_the_unavailable_shard() -> anyhow::Result<()> 
         .await?;
     assert!(all_hit(&path, "new").await);
     assert_eq!(origin.calls_of(&path), calls);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flush_spares_responses_on_other_nodes() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let page = Answer::text("rates").header("cache-control", "max-age=600");
+    origin.respond(Behaviour::Answer(page));
+    let (cluster, proxies) = start_proxied(&origin).await?;
+    let status = until_settled(&cluster, 0).await?;
+    cluster.ready(0).await?;
+    let [response, own] = ["api/", "own/"].map(|prefix| remote_key(&cluster, &status, 0, prefix));
+    proxies[0].get(&response.replacen("api", "", 1)).await?;
+    let client = cluster.client(0);
+    let is_stored = async || {
+        client
+            .inspect(&response)
+            .await
+            .is_ok_and(|found| found.entry.is_some())
+    };
+    cluster.until("the response is stored", is_stored).await?;
+
+    let mut redis = RespConnection::open(cluster.addresses(0).resp).await?;
+    assert_eq!(redis.call(&format!("SET {own} v")).await?, RespReply::Ok);
+    assert_eq!(redis.call("FLUSHDB").await?, RespReply::Ok);
+    let left = RespReply::Array(vec![RespReply::Bulk(response)]);
+    assert_eq!(redis.call("KEYS *").await?, left);
     cluster.stop().await
 }

@@ -10,8 +10,9 @@ use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
 use holdfast_client::Scope;
 use holdfast_tests::{
-    cluster::{Setup, free_ports, sum_of},
-    origin::{Behaviour, Origin},
+    cluster::{Setup, free_ports, sum_of, until},
+    origin::{Answer, Behaviour, Origin},
+    web::{Web, header},
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -23,7 +24,10 @@ use super::{
     connection::{RespConnection, RespReply},
     node,
 };
-use crate::{api::security::hash, in_process, users};
+use crate::{
+    api::{proxy::add_proxies, security::hash},
+    in_process, users,
+};
 
 /// Stops the process when the test ends.
 struct Exporter(Child);
@@ -115,6 +119,62 @@ async fn databases_are_isolated_on_a_follower_with_shards() -> anyhow::Result<()
         expect(&mut zero, &[("FLUSHALL", "OK"), ("GET a", "Nil")]).await?;
     }
     expect(&mut one, &[("DBSIZE", "0"), ("KEYS *", "[]")]).await?;
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flush_spares_a_proxys_responses() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    let page = Answer::text("rates").header("cache-control", "max-age=600");
+    origin.respond(Behaviour::Answer(page));
+    let config = format!(
+        "upstreams: {{api: {{http: {{url: \"{}\"}}}}}}",
+        origin.url("/")
+    );
+    let mut cluster = in_process()
+        .in_memory()
+        .shards(3)
+        .resp()
+        .extra(config)
+        .configure()?;
+    let proxies = add_proxies(&cluster)?;
+    cluster.start_together(&[0, 1, 2]).await?;
+    cluster.settle().await?;
+    let follower = cluster.follower().await?;
+    let (proxy, client) = (Web::new(proxies[follower]), cluster.client(follower));
+    proxy.get("/rates").await?;
+    until("the response is stored", async || {
+        client
+            .inspect("api/rates")
+            .await
+            .is_ok_and(|found| found.entry.is_some())
+    })
+    .await?;
+
+    let mut redis = RespConnection::open(cluster.addresses(follower).resp).await?;
+    for flush in [
+        &[("FLUSHDB", "OK")][..],
+        &[("FLUSHALL", "OK")],
+        &[
+            ("MULTI", "OK"),
+            ("FLUSHDB", "Status(\"QUEUED\")"),
+            ("EXEC", "[OK]"),
+        ],
+    ] {
+        expect(
+            &mut redis,
+            &[("MSET :1:page v a v api v api2/x v apj/x v ü v", "OK")],
+        )
+        .await?;
+        expect(&mut redis, flush).await?;
+        expect(&mut redis, &[("KEYS *", "[api/rates]")]).await?;
+        let response = proxy.get("/rates").await?;
+        assert!(
+            header(&response, "cache-status").contains("hit"),
+            "{response:?}"
+        );
+    }
+    assert_eq!(origin.calls(), 1);
     cluster.stop().await
 }
 
