@@ -10,6 +10,9 @@
 //! transaction tells an empty string from a missing key. Each key has its own transaction, so an
 //! error fails only that key.
 //!
+//! At `maxmemory`, Redis 7 refuses to queue any command in `MULTI`. Such keys are read again after
+//! `WATCH`, and an empty transaction confirms that they have not changed.
+//!
 //! A call stays within its memory budget and never writes to the server.
 
 mod connection;
@@ -38,8 +41,13 @@ use super::{
 
 /// Maximum total size of one call's long values. Equals the largest configurable body.
 const LONG_BYTES_MAX: u64 = 64 << 20;
-/// The number of commands, and so of replies, per key.
-const COMMANDS: usize = 5;
+/// The attempts to read a key. A watched read conflicts only if the server runs a write in the midst of a pipeline.
+const ATTEMPTS: [Isolation; 4] = [
+    Isolation::Queued,
+    Isolation::Watched,
+    Isolation::Watched,
+    Isolation::Watched,
+];
 const NO_DATA_COMMANDS: &str = "the server does not know the commands for reading keys; if it is a Redis Sentinel, \
     which is not supported, set `url` to the primary or a replica";
 
@@ -92,6 +100,15 @@ struct KeyRead {
     name: Vec<u8>,
     /// How many leading bytes of the value to read.
     bytes: u64,
+}
+
+/// How the commands for one key are kept to one state of it.
+#[derive(Clone, Copy)]
+enum Isolation {
+    /// Between `MULTI` and `EXEC`.
+    Queued,
+    /// Between `WATCH` and an empty transaction.
+    Watched,
 }
 
 /// The TTL, length and leading bytes of a value.
@@ -173,7 +190,7 @@ impl Redis {
         })
     }
 
-    /// Fetches in at most two round trips. The first returns short values and the lengths of the rest.
+    /// Fetches in at most two reads. The first returns short values and the lengths of the rest.
     async fn fetch(&self, wanted: &[BatchKey]) -> Result<Vec<KeyResult>, FetchFailed> {
         let mut answers = vec![Err(FailureClass::Refused.into()); wanted.len()];
         let share = (UNBUDGETED_BYTES / wanted.len().max(1) as u64).max(1);
@@ -216,46 +233,68 @@ impl Redis {
     /// Fills in `answers`, and returns the keys whose values are longer than the part read.
     async fn read(
         &self,
-        reads: Vec<KeyRead>,
+        mut reads: Vec<KeyRead>,
         answers: &mut [KeyResult],
     ) -> Result<Vec<KeyRead>, FetchFailed> {
-        let mut commands = Pipeline::with_capacity(reads.len() * COMMANDS);
-        for KeyRead { name, bytes, .. } in &reads {
-            commands.cmd("MULTI");
-            commands.cmd("PTTL").arg(name);
-            commands.cmd("STRLEN").arg(name);
-            commands.cmd("GETRANGE").arg(name).arg(0).arg(bytes - 1);
-            commands.cmd("EXEC");
-        }
-        let mut replies = self.server.query(&commands).await?.into_iter();
         let mut long = Vec::new();
-        for reads in reads {
-            let found = self.found(replies.by_ref().take(COMMANDS).collect());
-            let is_long = |found: &KeyReply| found.bytes > found.prefix.len() as u64;
-            answers[reads.place] = match found {
-                Ok(found) if found.bytes > self.bytes_max => Err(FailureClass::TooLarge.into()),
-                Ok(found) if is_long(&found) => {
-                    let bytes = found.bytes;
-                    long.push(KeyRead { bytes, ..reads });
-                    Err(FailureClass::Incomplete.into())
-                }
-                Ok(found) => Ok(self.fetched(found)),
-                Err(failed) => Err(failed),
-            };
+        for isolation in ATTEMPTS {
+            let mut commands = Pipeline::with_capacity(reads.len() * isolation.commands());
+            for read in &reads {
+                isolation.push(&mut commands, read);
+            }
+            let mut replies = self.server.query(&commands).await?.into_iter();
+            for read in std::mem::take(&mut reads) {
+                let replies = replies.by_ref().take(isolation.commands()).collect();
+                let is_long = |found: &KeyReply| found.bytes > found.prefix.len() as u64;
+                answers[read.place] = match self.found(replies, isolation) {
+                    Ok(Some(found)) if found.bytes > self.bytes_max => {
+                        Err(FailureClass::TooLarge.into())
+                    }
+                    Ok(Some(found)) if is_long(&found) => {
+                        let bytes = found.bytes;
+                        long.push(KeyRead { bytes, ..read });
+                        Err(FailureClass::Incomplete.into())
+                    }
+                    Ok(Some(found)) => Ok(self.fetched(found)),
+                    Ok(None) => {
+                        reads.push(read);
+                        continue;
+                    }
+                    Err(failed) => Err(failed),
+                };
+            }
+            if reads.is_empty() {
+                break;
+            }
+        }
+        for read in reads {
+            answers[read.place] = Err(FailureClass::Incomplete.into());
         }
         Ok(long)
     }
 
-    /// Parses the replies for one key. Reports the first error, which causes any later ones.
-    fn found(&self, replies: Vec<Reply>) -> Result<KeyReply, FetchFailed> {
-        let mut executed = Vec::new();
-        for reply in replies {
+    /// Parses the replies for one key, or returns `None` if it needs another attempt. Reports the first
+    /// error, which causes any later ones.
+    fn found(
+        &self,
+        mut replies: Vec<Reply>,
+        isolation: Isolation,
+    ) -> Result<Option<KeyReply>, FetchFailed> {
+        for reply in &replies {
             match reply {
-                Reply::ServerError(error) => return Err(self.failed(&error)),
-                Reply::Array(replies) => executed = replies,
+                Reply::ServerError(error) if error.code() == "OOM" => return Ok(None),
+                Reply::ServerError(error) => return Err(self.failed(error)),
                 _ => {}
             }
         }
+        let executed = match (isolation, replies.pop()) {
+            (Isolation::Queued, Some(Reply::Array(executed))) => executed,
+            (Isolation::Watched, Some(Reply::Array(_))) => {
+                replies.into_iter().skip(1).take(3).collect()
+            }
+            (Isolation::Watched, Some(Reply::Nil)) => return Ok(None),
+            _ => Vec::new(),
+        };
         match <[Reply; 3]>::try_from(executed) {
             Ok([Reply::Int(-2), ..]) => Err(FetchFailed::NOT_FOUND.because("no such key")),
             Ok(
@@ -264,12 +303,12 @@ impl Redis {
                     Reply::Int(bytes),
                     Reply::BulkString(prefix),
                 ],
-            ) => Ok(KeyReply {
+            ) => Ok(Some(KeyReply {
                 // -1 means no expiry.
                 ends_in: u64::try_from(left_ms).ok().map(Duration::from_millis),
                 bytes: u64::try_from(bytes).unwrap_or(u64::MAX),
                 prefix,
-            }),
+            })),
             Ok([.., Reply::ServerError(error)]) => Err(self.failed(&error)),
             _ => Err(FailureClass::Malformed.into()),
         }
@@ -310,6 +349,30 @@ impl Redis {
             }
             None => failed.because(format_args!("the server replied {}", error.code())),
         }
+    }
+}
+
+impl Isolation {
+    /// Returns the number of commands, and so of replies, per key.
+    fn commands(self) -> usize {
+        match self {
+            Self::Queued => 5,
+            Self::Watched => 6,
+        }
+    }
+
+    fn push(self, commands: &mut Pipeline, KeyRead { name, bytes, .. }: &KeyRead) {
+        match self {
+            Self::Queued => commands.cmd("MULTI"),
+            Self::Watched => commands.cmd("WATCH").arg(name),
+        };
+        commands.cmd("PTTL").arg(name);
+        commands.cmd("STRLEN").arg(name);
+        commands.cmd("GETRANGE").arg(name).arg(0).arg(bytes - 1);
+        match self {
+            Self::Queued => commands.cmd("EXEC"),
+            Self::Watched => commands.cmd("MULTI").cmd("EXEC"),
+        };
     }
 }
 

@@ -467,3 +467,30 @@ async fn sentinel_and_missing_select_permission_are_explained() -> anyhow::Resul
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn full_server_is_read_with_its_ttls() -> anyhow::Result<()> {
+    let redis = Redis::start().await?;
+    let long = vec![b'x'; 900_000];
+    for command in [
+        set("timed", b"v").arg("EX").arg(600),
+        &mut set("long", &long),
+        cmd("RPUSH").arg("session:list").arg("x"),
+        cmd("CONFIG").arg(&["SET", "maxmemory", "1"]),
+    ] {
+        redis.execute::<redis::Value>(command).await?;
+    }
+    let cluster = cluster(in_process(), redis.address(), ["", "", ""]).await?;
+    let client = cluster.client(0);
+    let timed = read(&client, "s/timed").await?;
+    assert_eq!(timed.value.as_deref(), Some(&b"v"[..]));
+    ensure!(
+        timed.expires_in.is_some_and(|left| left <= 10 * MINUTE),
+        "{timed:?}"
+    );
+    ensure!(read(&client, "s/long").await?.value.as_deref() == Some(&long[..]));
+    assert_eq!(read(&client, "s/none").await?.state, State::Negative);
+    assert_eq!(failure(&client, "s/list").await?.0, "MALFORMED");
+    cluster.stop().await
+}
