@@ -1,10 +1,9 @@
 //! Parsers for values that people type or save with an editor: durations, sizes, times, paths and
-//! secret files. The configuration, the CLI and the REST API share them.
+//! text files. The configuration, the CLI and the REST API share them.
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
-
-const UTF8_BOM: &[u8] = b"\xEF\xBB\xBF";
 
 /// Keeps the arithmetic on the fraction of a size within `u128`.
 const FRACTION_DIGITS_MAX: usize = 9;
@@ -13,6 +12,14 @@ const FRACTION_DIGITS_MAX: usize = 9;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseError(String);
+
+/// A file has bytes that are invalid in its encoding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("line {line} is not UTF-8 text")]
+pub struct InvalidText {
+    /// The first such line, counted from 1.
+    pub line: usize,
+}
 
 /// Parses a duration such as `250ms`, `1h 30m`, `1.5h`, `10 minutes` or `PT10M` (ISO 8601).
 ///
@@ -150,25 +157,15 @@ pub fn expand_home(path: &Path) -> PathBuf {
     expanded.unwrap_or_else(|| path.to_owned())
 }
 
-/// Removes a leading UTF-8 byte order mark.
-pub fn strip_bom(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes)
-}
-
-/// Returns the text of a token or secret file without its byte order mark and surrounding ASCII
-/// whitespace. Inner whitespace is kept, and the result may be empty.
-pub fn secret_text(bytes: &[u8]) -> Result<&str, ParseError> {
-    // Without a byte order mark, UTF-16 shows as a zero in every second byte of ASCII text.
-    if matches!(
-        bytes,
-        [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] | [1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, ..]
-    ) {
-        return Err(ParseError(
-            "the file is encoded as UTF-16; save it as UTF-8".to_owned(),
-        ));
+/// Decodes a text file, which is UTF-8 unless its byte order mark says UTF-16. Removes the mark.
+pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, InvalidText> {
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if has_errors {
+        let valid = text.split(char::REPLACEMENT_CHARACTER).next();
+        let line = 1 + valid.unwrap_or_default().matches('\n').count();
+        return Err(InvalidText { line });
     }
-    str::from_utf8(strip_bom(bytes).trim_ascii())
-        .map_err(|_| ParseError("the file is not UTF-8 text".to_owned()))
+    Ok(text)
 }
 
 /// Parses each number and its unit separately, because `humantime` panics if the nanoseconds of a
@@ -363,18 +360,21 @@ mod tests {
     }
 
     #[test]
-    fn secrets_keep_inner_whitespace() {
-        assert_eq!(secret_text(b"\xEF\xBB\xBF a  b\tc \r\n"), Ok("a  b\tc"));
-        assert_eq!(secret_text(b"\n"), Ok(""));
-        for (bytes, cause) in [
-            (&b"\xFF\xFEp\0w\0"[..], "UTF-16"),
-            (b"\xFE\xFF\0p\0w", "UTF-16"),
-            (b"p\0w\0", "UTF-16"),
-            (b"hunter2\xFF", "not UTF-8"),
+    fn byte_order_mark_selects_the_encoding() {
+        for bytes in [
+            &b"p\xC3\xA4\n"[..],
+            b"\xEF\xBB\xBFp\xC3\xA4\n",
+            b"\xFF\xFEp\0\xE4\0\n\0",
+            b"\xFE\xFF\0p\0\xE4\0\n",
         ] {
-            let error = secret_text(bytes).unwrap_err().to_string();
-            assert!(error.contains(cause), "{error}");
-            assert!(!error.contains("hunter2"), "{error}");
+            assert_eq!(decode_text(bytes).unwrap(), "pä\n", "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn invalid_text_names_its_line() {
+        for bytes in [&b"a\nhunter2\xFF\n"[..], b"\xFF\xFEa\0\n\0b"] {
+            assert_eq!(decode_text(bytes), Err(InvalidText { line: 2 }));
         }
     }
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rustls::{
-    CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, Error, OtherError, RootCertStore, SignatureScheme,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
@@ -19,9 +19,7 @@ use rustls::{
     server::ParsedCertificate,
     sign::{CertifiedKey, SigningKey},
 };
-use x509_parser::certificate::X509Certificate;
-
-use crate::input::strip_bom;
+use x509_parser::{certificate::X509Certificate, x509::X509Version};
 
 /// The DER encoding of the object identifier of secp521r1.
 const P521_OID: &[u8] = &[0x06, 0x05, 0x2B, 0x81, 0x04, 0x00, 0x23];
@@ -30,8 +28,6 @@ const P521_OID: &[u8] = &[0x06, 0x05, 0x2B, 0x81, 0x04, 0x00, 0x23];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PemError {
-    #[error("the file is encoded as UTF-16; save it as UTF-8")]
-    Utf16,
     #[error("the file contains no valid PEM certificate")]
     NoCertificate,
     #[error("the file contains no valid PEM private key")]
@@ -50,9 +46,15 @@ pub enum PemError {
     ChainOrder,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the server's certificate is X.509 version 1, which is not supported; reissue it with a subjectAltName, which makes it version 3"
+)]
+struct Version1Error;
+
 /// Parses the certificates of a PEM file, which must have at least one.
 pub fn pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let pem = normalize(pem)?;
+    let pem = normalize_pem(pem);
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     parsed
         .ok()
@@ -62,7 +64,7 @@ pub fn pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemE
 
 /// Parses the first private key of a PEM file.
 pub fn pem_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
-    let pem = normalize(pem)?;
+    let pem = normalize_pem(pem);
     PrivateKeyDer::from_pem_slice(&pem).map_err(|_| {
         if contains(&pem, b"BEGIN ENCRYPTED PRIVATE KEY") || contains(&pem, b"4,ENCRYPTED") {
             PemError::EncryptedKey
@@ -98,18 +100,17 @@ pub fn signing_key(
     }
 }
 
-/// Removes trailing whitespace and byte order marks from every line: concatenated files have a mark
-/// before each certificate, and the parser would skip those certificates silently.
-fn normalize(pem: &[u8]) -> Result<Vec<u8>, PemError> {
-    if matches!(pem, [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..]) {
-        return Err(PemError::Utf16);
-    }
-    let mut normalized = Vec::with_capacity(pem.len() + 1);
-    for line in pem.split(|byte| matches!(byte, b'\n' | b'\r')) {
-        normalized.extend_from_slice(strip_bom(line).trim_ascii_end());
-        normalized.push(b'\n');
-    }
-    Ok(normalized)
+/// Converts a PEM file, as an editor has saved it, to the form that rustls parses.
+///
+/// Invalid bytes are no error, because text outside the blocks may have any encoding.
+pub fn normalize_pem(pem: &[u8]) -> Vec<u8> {
+    let (text, ..) = encoding_rs::UTF_8.decode(pem);
+    // Concatenated files have a mark before each block, and rustls would skip those blocks silently.
+    let lines = text
+        .split(['\n', '\r', '\u{feff}'])
+        .map(str::trim_ascii_end);
+    let lines = lines.flat_map(|line| [line, "\n"]);
+    String::from_iter(lines).into_bytes()
 }
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
@@ -169,7 +170,10 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(end_entity)?;
+        let parsed = ParsedCertificate::try_from(end_entity).map_err(|error| {
+            version_1_key(end_entity)
+                .map_or(error, |_| Error::Other(OtherError(Arc::new(Version1Error))))
+        })?;
         let mut checks_alternative_names = self.checks_name;
         if self.is_root(end_entity) {
             let (_, root) = x509_parser::parse_x509_certificate(end_entity)
@@ -269,13 +273,28 @@ impl ServerCertVerifier for AnyCertificate {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.signatures
-            .verify_tls13_signature(message, certificate, signature)
+        let algorithms = &self.signatures.algorithms;
+        match version_1_key(certificate) {
+            Some(key) => crypto::verify_tls13_signature_with_raw_key(
+                message,
+                &key.into(),
+                signature,
+                algorithms,
+            ),
+            None => crypto::verify_tls13_signature(message, certificate, signature, algorithms),
+        }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.signatures.supported_verify_schemes()
     }
+}
+
+/// Returns the public key of an X.509 version 1 certificate, which rustls cannot parse. Before OpenSSL 3.2,
+/// `openssl x509 -req` makes those.
+fn version_1_key<'a>(certificate: &'a CertificateDer<'_>) -> Option<&'a [u8]> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    (parsed.version() == X509Version::V1).then_some(parsed.tbs_certificate.subject_pki.raw)
 }
 
 /// Reports an untrusted self-signed certificate as such, not as a CA that was used by a server.
@@ -395,6 +414,17 @@ mod tests {
     }
 
     #[test]
+    fn pem_may_be_utf16_or_have_latin1_comments() {
+        let pair = rcgen::generate_simple_self_signed(["api.test".to_owned()]).unwrap();
+        let marked = format!("\u{feff}{}", pair.cert.pem());
+        let utf16 = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let latin1 = [b"subject=M\xFCller\n", pair.cert.pem().as_bytes()].concat();
+        for pem in [utf16, latin1] {
+            assert_eq!(pem_certificates(&pem), Ok(vec![pair.cert.der().clone()]));
+        }
+    }
+
+    #[test]
     fn unusable_pem_names_the_cause() {
         let pair = rcgen::generate_simple_self_signed(["api.test".to_owned()]).unwrap();
         let pem = pair.signing_key.serialize_pem();
@@ -405,7 +435,6 @@ mod tests {
             let error = pem_private_key(encrypted.as_bytes()).err();
             assert_eq!(error, Some(PemError::EncryptedKey));
         }
-        assert_eq!(pem_certificates(b"\xFF\xFE-\0"), Err(PemError::Utf16));
         let p521 = PrivateKeyDer::Sec1(P521_OID.to_vec().into());
         assert_eq!(signing_key(&[], &p521).err(), Some(PemError::P521Key));
         let key = pem_private_key(pem.as_bytes()).unwrap();

@@ -1,15 +1,21 @@
-//! `holdfast export`: writes every entry as one line of JSON, with the metadata needed to store it
-//! elsewhere. No field depends on the cluster or the time of the export, so importing and exporting
-//! again gives the same lines.
+//! `holdfast export`: writes every entry of every Redis database as one line of JSON, with the metadata
+//! needed to store it elsewhere. No field depends on the cluster or the time of the export, so importing
+//! and exporting again gives the same lines.
 
 use std::{
     ffi::OsString,
     io::{BufWriter, Write},
+    iter,
     path::PathBuf,
 };
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
-use futures::TryStreamExt as _;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use holdfast_proto::{
+    database::{DATABASES, Database, MARKER},
+    limits::KEY_BYTES_MAX,
+};
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 use serde::Serialize;
 
@@ -21,7 +27,7 @@ use super::{
     output::{Output, OutputFormat},
     paths,
 };
-use crate::{Client, Consistency, Error, ScanStream, Scanned};
+use crate::{Client, Consistency, Error, Scanned};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ExportCommand {
@@ -35,7 +41,7 @@ pub(super) struct ExportArguments {
     /// pipes, links and devices are written through
     #[arg(default_value = "-", value_parser = paths::parser())]
     file: PathBuf,
-    /// Export only keys with this prefix
+    /// Export only keys with this prefix, in any Redis database
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: OsString,
     /// Export the node's own copy, which may be out of date. Works without a quorum
@@ -46,6 +52,9 @@ pub(super) struct ExportArguments {
 /// One exported line, which is a stable interface. Field names match `scan` and `inspect`.
 #[derive(Serialize)]
 struct LineJson<'a> {
+    /// The Redis database, unless it is 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    database: Option<u8>,
     #[serde(flatten)]
     key: Object,
     #[serde(flatten)]
@@ -70,20 +79,20 @@ pub(super) async fn export(
     } else {
         Consistency::Linearizable
     };
-    let scan = client
-        .scan()
-        .prefix(arguments.prefix.as_encoded_bytes())
-        .consistency(consistency)
-        .with_entries();
+    let prefix = Bytes::from(arguments.prefix.into_encoded_bytes());
+    let scanned = stream::iter(stored_prefixes(prefix)).flat_map(|prefix| {
+        let scan = client.scan().prefix(prefix).consistency(consistency);
+        scan.with_entries().stream()
+    });
     let file = arguments.file.as_path();
     if is_stdout(file) {
-        let entries = write(scan.stream(), output.writer()).await?;
+        let entries = write(scanned, output.writer()).await?;
         output.flush()?;
         print_stderr(&format!("{} entries", HumanCount(entries)));
         return Ok(Outcome::Ok);
     }
     let destination = Destination::atomic(file).map_err(|why| Failure::file(file, why))?;
-    let entries = match write_file(scan.stream(), destination).await {
+    let entries = match write_file(scanned, destination).await {
         // Unlike on stdout, a broken pipe is an error here.
         Err(Failure::Output(why)) => return Err(Failure::file(file, why)),
         written => written?,
@@ -98,7 +107,21 @@ pub(super) async fn export(
     Ok(Outcome::Ok)
 }
 
-async fn write_file(entries: ScanStream, destination: Destination) -> Result<u64, Failure> {
+/// Returns the prefixes to scan for the keys that begin with `prefix` in any database.
+fn stored_prefixes(prefix: Bytes) -> Vec<Bytes> {
+    if prefix.is_empty() {
+        return vec![prefix, Bytes::from_static(MARKER)];
+    }
+    let others = (1..DATABASES).filter_map(Database::new);
+    let others = others.map(|database| database.stored(&prefix));
+    let others = others.filter(|stored| stored.len() <= KEY_BYTES_MAX);
+    iter::once(prefix.clone()).chain(others).collect()
+}
+
+async fn write_file(
+    entries: impl Stream<Item = Result<Scanned, Error>> + Unpin,
+    destination: Destination,
+) -> Result<u64, Failure> {
     let mut to = BufWriter::new(destination.file());
     let written = write(entries, &mut to).await?;
     to.into_inner().map_err(|error| error.into_error())?;
@@ -107,7 +130,10 @@ async fn write_file(entries: ScanStream, destination: Destination) -> Result<u64
 }
 
 /// Writes the entries, and returns their number.
-async fn write(mut entries: ScanStream, to: &mut dyn Write) -> Result<u64, Failure> {
+async fn write(
+    mut entries: impl Stream<Item = Result<Scanned, Error>> + Unpin,
+    to: &mut dyn Write,
+) -> Result<u64, Failure> {
     let style = ProgressStyle::with_template("exporting {human_pos}");
     let bar = ProgressBar::no_length().with_style(style.expect("the template is well formed"));
     while let Some(scanned) = entries.try_next().await? {
@@ -124,8 +150,10 @@ fn line(scanned: &Scanned) -> Result<LineJson<'_>, Error> {
     let entry = scanned.entry.as_ref();
     let entry = entry.ok_or_else(|| Error::malformed(unknown, false))?;
     let value = scanned.answer.value.as_deref().unwrap_or_default();
+    let (database, key) = Database::split(&scanned.key);
     Ok(LineJson {
-        key: Object::from_bytes("key", &scanned.key),
+        database: (database != Database::DEFAULT).then(|| database.number()),
+        key: Object::from_bytes("key", key),
         value: Object::from_bytes("value", value),
         content_type: scanned.answer.content_type.as_deref(),
         tags: &entry.tags,

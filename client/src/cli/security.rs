@@ -7,7 +7,10 @@ use std::{
 };
 
 use clap::Args;
-use holdfast_proto::input::{secret_text, strip_bom};
+use holdfast_proto::{
+    input::{InvalidText, decode_text},
+    tls::normalize_pem,
+};
 
 use super::{failure::Failure, paths};
 use crate::{Builder, Tls};
@@ -82,16 +85,11 @@ impl SecurityArguments {
             builder = builder.tls(tls);
         }
         let token = match token_file {
-            Some(file) => {
-                let bytes = read("token_file", &file)?;
-                let text =
-                    secret_text(&bytes).map_err(|why| invalid_file("token_file", &file, why))?;
-                Some(text.to_owned())
-            }
+            Some(file) => Some(read_token(&file)?),
             // The variable is often set with `$(cat FILE)`, so it is cleaned like a file.
             None => std::env::var(TOKEN)
                 .ok()
-                .and_then(|token| secret_text(token.as_bytes()).ok().map(str::to_owned)),
+                .and_then(|token| token_in(token.as_bytes()).ok()),
         };
         Ok(match token.filter(|token| !token.is_empty()) {
             Some(token) => builder.token(token),
@@ -100,14 +98,28 @@ impl SecurityArguments {
     }
 }
 
+fn read_token(file: &Path) -> Result<String, Failure> {
+    const FIELD: &str = "token_file";
+    let token = token_in(&read(FIELD, file)?).map_err(|why| invalid_file(FIELD, file, why))?;
+    if token.is_empty() {
+        let why = "the token file is empty; write the token to it, or omit --token-file";
+        return Err(invalid_file(FIELD, file, why));
+    }
+    Ok(token)
+}
+
+fn token_in(bytes: &[u8]) -> Result<String, InvalidText> {
+    Ok(decode_text(bytes)?.trim_ascii().to_owned())
+}
+
 fn read_pem(field: &str, file: &Path) -> Result<Vec<u8>, Failure> {
     const BEGIN: &[u8] = b"-----BEGIN";
-    let bytes = read(field, file)?;
-    // Text before a PEM block may be in any encoding, so only a file without a block is checked.
-    if !bytes.windows(BEGIN.len()).any(|window| window == BEGIN) {
-        secret_text(&bytes).map_err(|why| invalid_file(field, file, why))?;
+    let pem = normalize_pem(&read(field, file)?);
+    if !pem.windows(BEGIN.len()).any(|window| window == BEGIN) {
+        let why = "expected PEM text, but the file has no `-----BEGIN` line";
+        return Err(invalid_file(field, file, why));
     }
-    Ok(strip_bom(&bytes).to_vec())
+    Ok(pem)
 }
 
 fn read(field: &str, file: &Path) -> Result<Vec<u8>, Failure> {

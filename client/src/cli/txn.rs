@@ -10,7 +10,7 @@ use std::{
 
 use clap::Args;
 use holdfast_proto::{
-    input::{expand_home, strip_bom},
+    input::{decode_text, expand_home},
     json::decode,
     limits::TXN_BYTES_MAX,
     v1::{self, txn_op::Op},
@@ -205,7 +205,8 @@ fn bounded(source: impl Read) -> io::Result<Vec<u8>> {
 }
 
 fn parse(input: &[u8]) -> Result<v1::TxnRequest, Failure> {
-    let object = serde_json::from_slice(strip_bom(input)).map_err(|error| {
+    let text = decode_text(input).map_err(|why| Failure::usage("file", why.to_string()))?;
+    let object = serde_json::from_str(&text).map_err(|error| {
         let message = format!("expected a JSON object: {error}; see `holdfast txn --help`");
         Failure::usage("file", message)
     })?;

@@ -7,7 +7,7 @@ use std::{
 
 use holdfast_proto::{
     feature_level::FLOOR,
-    input::{expand_home, strip_bom},
+    input::{decode_text, expand_home},
 };
 use holdfast_raft::MaxFeatureLevel;
 
@@ -70,7 +70,8 @@ fn read_level(path: &Path) -> Result<MaxFeatureLevel, String> {
         }
         Err(error) => return Err(format!("cannot be read from `{shown}`: {error}")),
     };
-    let text = String::from_utf8_lossy(strip_bom(&bytes));
+    let text =
+        decode_text(&bytes).map_err(|error| format!("cannot be read from `{shown}`: {error}"))?;
     if text.trim().is_empty() {
         return Ok(MaxFeatureLevel::Present);
     }

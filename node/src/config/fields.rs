@@ -478,6 +478,11 @@ fn refusal(key: &str, section: &str, keys: &SectionKeys) -> String {
     if keys.not_built.contains(&key) {
         return format!("`{key}`{within} is not supported yet; remove it");
     }
+    if key.contains(|c: char| c.is_whitespace() && !c.is_ascii()) {
+        return format!(
+            "unknown key `{key}`{within}: replace its no-break or other special space with an ordinary one"
+        );
+    }
     match closest(key, keys.built.iter().copied()) {
         Some(known) => format!("unknown key `{key}`{within}: did you mean `{known}`?"),
         None => format!("unknown key `{key}`{within}"),
@@ -512,6 +517,7 @@ mod tests {
             "unknown key `soft_timeuot`: did you mean `soft_timeout`?"
         );
         assert_eq!(refusal("colour", "", &keys), "unknown key `colour`");
+        assert!(refusal("ttl\u{a0}", "", &keys).contains("no-break"));
         assert_eq!(
             refusal("keep", "policy", &keys),
             "`keep` in `policy` is not supported yet; remove it"

@@ -12,6 +12,8 @@ use std::{
     sync::Arc,
 };
 
+use holdfast_proto::input::decode_text;
+
 use super::{
     error::{ConfigError, Place, Problem},
     tree::{Source, Tree, bare_ipv6},
@@ -121,12 +123,8 @@ fn parse_file(path: &Path) -> Result<Tree, ConfigError> {
             format!("cannot be read: {error}"),
         )
     })?;
-    let text = String::from_utf8(bytes).map_err(|error| {
-        let line = 1 + error.as_bytes()[..error.utf8_error().valid_up_to()]
-            .iter()
-            .filter(|byte| **byte == b'\n')
-            .count();
-        ConfigError::at(Place::Line(path.clone(), line as u64), "is not UTF-8")
+    let text = decode_text(&bytes).map_err(|error| {
+        ConfigError::at(Place::Line(path.clone(), error.line as u64), "is not UTF-8")
     })?;
     Tree::parse(&text, &Source::File(&path)).map_err(|problem| ConfigError {
         problems: vec![problem],

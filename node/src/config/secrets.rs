@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use holdfast_proto::input::{expand_home, secret_text, strip_bom};
+use holdfast_proto::input::{decode_text, expand_home};
 
 use super::{
     error::Problems,
@@ -133,8 +133,8 @@ fn read_file(path: &Path) -> Result<String, String> {
     let in_file = |reason: String| format!("`{}`: {reason}", path.display());
     let bytes = read_bounded(path, SECRET_BYTES_MAX, "64 KiB")
         .map_err(|error| in_file(error.to_string()))?;
-    let trimmed = secret_text(&bytes).map_err(|error| in_file(error.to_string()))?;
-    let text = String::from_utf8_lossy(strip_bom(&bytes));
+    let text = decode_text(&bytes).map_err(|error| in_file(error.to_string()))?;
+    let trimmed = text.trim_ascii();
     let mut lines = text.split(['\r', '\n', '\x0C']);
     // Several lines, or none, stay as they are for the caller to refuse.
     let line = lines.find(|line| !trimmed.is_empty() && line.trim_ascii() == trimmed);

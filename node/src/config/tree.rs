@@ -56,16 +56,8 @@ impl Tree {
                 let line = error.location().map_or(1, |location| line_of(&location));
                 // The parser may find out a line later.
                 let read = text.lines().enumerate().take(line as usize + 1);
-                let bare = read.filter_map(|(index, text)| Some((index, bare_ipv6(text)?)));
-                let (line, reason) = match bare.last() {
-                    Some((index, address)) => (
-                        index as u64 + 1,
-                        format!(
-                            "YAML reads `{address}` as a list: put it in quotes, as `\"{address}\"`"
-                        ),
-                    ),
-                    None => (line, reason(&error)),
-                };
+                let typos = read.filter_map(|(index, text)| Some((index as u64 + 1, typo(text)?)));
+                let (line, reason) = typos.last().unwrap_or_else(|| (line, reason(&error)));
                 Err(Problem::new(source.place(line), reason))
             }
         }
@@ -202,6 +194,32 @@ fn reason(error: &serde_saphyr::Error) -> String {
             format!("not valid YAML: {message}")
         }
     }
+}
+
+/// Describes a mistake in a line for which the parser's own message does not name the cause.
+fn typo(line: &str) -> Option<String> {
+    if let Some(address) = bare_ipv6(line) {
+        return Some(format!(
+            "YAML reads `{address}` as a list: put it in quotes, as `\"{address}\"`"
+        ));
+    }
+    let space = u32::from(foreign_space(line)?);
+    Some(format!(
+        "YAML reads U+{space:04X}, a no-break or other special space, as text: replace it with an ordinary space"
+    ))
+}
+
+/// Returns a space that is not ASCII where YAML needs a separator: in the indentation, or after `:`, `-` or `,`.
+fn foreign_space(line: &str) -> Option<char> {
+    let syntax = line.split(['#', '"', '\'']).next()?;
+    syntax.char_indices().find_map(|(index, character)| {
+        let is_foreign = character.is_whitespace() && !character.is_ascii();
+        let is_separator = || {
+            let before = syntax[..index].trim_ascii_end();
+            before.is_empty() || before.ends_with([':', '-', ','])
+        };
+        (is_foreign && is_separator()).then_some(character)
+    })
 }
 
 /// An IPv6 address and its port in a line, in no quotes: `[::1]:7400`.

@@ -13,7 +13,7 @@ use std::{
 
 use clap::Args;
 use futures::{StreamExt as _, stream};
-use holdfast_proto::input::expand_home;
+use holdfast_proto::input::{decode_text, expand_home};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, de::IgnoredAny};
 
@@ -72,13 +72,13 @@ pub(super) fn open(arguments: &CachishArguments) -> Result<Source, Failure> {
 /// Reads the configuration. An error gives only the line number, because the line may hold a
 /// credential.
 fn read_config(file: &Path) -> Result<Config, Failure> {
-    let text = fs::read_to_string(file).map_err(|why| Failure::file(file, why))?;
-    let text = text.trim_start_matches('\u{feff}');
+    let bytes = fs::read(file).map_err(|why| Failure::file(file, why))?;
+    let text = decode_text(&bytes).map_err(|why| Failure::file(file, io::Error::other(why)))?;
     if text.trim().is_empty() {
         return Ok(Config::default());
     }
     let options = serde_saphyr::options! { with_snippet: false };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| {
+    serde_saphyr::from_str_with_options(&text, options).map_err(|error| {
         let line = error
             .location()
             .map_or(1, |location| location.line().max(1));

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use holdfast_proto::content_hash;
+use holdfast_proto::{content_hash, database::Database};
 
 use super::now;
 use crate::{Client, FOREVER, Inspection, Set, State, StoredEntry};
@@ -14,6 +14,8 @@ const TOLERANCE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Entry {
+    pub(super) database: Database,
+    /// The source's name for the entry, until [`Self::resolve_key`] makes it the stored key.
     pub(super) key: Vec<u8>,
     pub(super) value: Bytes,
     pub(super) content_type: String,
@@ -106,6 +108,12 @@ impl Lifetimes {
 }
 
 impl Entry {
+    /// Converts the key to its stored form: behind `prefix`, in its database.
+    pub(super) fn resolve_key(&mut self, prefix: &[u8]) {
+        let name = Bytes::from([prefix, &self.key].concat());
+        self.key = self.database.stored(&name).into();
+    }
+
     /// Builds the Set. Both stale windows count from the end of freshness. They are set even if
     /// zero, because the key's policy would otherwise supply its own.
     pub(super) fn set(&self, client: &Client, found: &Inspection) -> Set {

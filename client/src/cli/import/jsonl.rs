@@ -5,18 +5,22 @@ use std::{
     collections::BTreeMap,
     fs::File,
     io::{self, BufRead, BufReader},
+    mem,
     path::PathBuf,
     time::{Duration, SystemTime},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::Args;
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use futures::{StreamExt as _, stream};
-use holdfast_proto::{input::strip_bom, limits::VALUE_BYTES_MAX};
+use holdfast_proto::{database::Database, input::decode_text, limits::VALUE_BYTES_MAX};
 use serde::{Deserialize, Deserializer, de::IgnoredAny};
 use tokio::sync::mpsc;
 
-use super::{Entry, Failure, ImportArguments, Row, SkipReason, Source, entry::Lifetimes, now};
+use super::{
+    Entry, Failure, ImportArguments, Row, SkipReason, Source, database, entry::Lifetimes, now,
+};
 use crate::cli::{paths, times::instant};
 
 /// Fits the largest value, each byte of which may take six characters in JSON.
@@ -45,6 +49,7 @@ pub(in crate::cli) struct JsonlArguments {
 
 #[derive(Deserialize)]
 struct Line {
+    database: Option<i64>,
     key: Option<String>,
     key_base64: Option<String>,
     value: Option<String>,
@@ -65,6 +70,13 @@ struct Line {
     others: BTreeMap<String, IgnoredAny>,
 }
 
+/// Splits its input at LF, CRLF and CR.
+struct LineReader<R> {
+    input: R,
+    /// The last line ended with CR, so a following LF is part of that ending.
+    follows_cr: bool,
+}
+
 pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
     let path = arguments.file.clone();
     let unreadable = move |why| Failure::file(&path, why);
@@ -80,7 +92,7 @@ pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
     let numbered = lines.enumerate().filter_map(move |(index, line)| {
         let row = match line {
             Err(why) => Some(Err(unreadable(why))),
-            Ok(line) if strip_bom(&line).trim_ascii().is_empty() => None,
+            Ok(line) if decode_text(&line).is_ok_and(|text| text.trim_ascii().is_empty()) => None,
             Ok(line) => Some(Ok(row(index + 1, &line))),
         };
         async { row }
@@ -96,12 +108,10 @@ pub(super) fn open(arguments: &JsonlArguments) -> Result<Source, Failure> {
 fn lines(input: Box<dyn io::Read + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>> {
     let (send, lines) = mpsc::channel(LINES_AHEAD);
     std::thread::spawn(move || {
-        let mut input = BufReader::new(input);
-        loop {
-            let line = next_line(&mut input);
-            if line.as_ref().is_ok_and(Vec::is_empty) {
-                return;
-            }
+        // Invalid UTF-8 passes through, so that its line is refused instead of altered.
+        let mut decoder = DecodeReaderBytesBuilder::new();
+        let mut input = LineReader::new(BufReader::new(decoder.utf8_passthru(true).build(input)));
+        while let Some(line) = input.next_line().transpose() {
             let is_broken = line.is_err();
             if send.blocking_send(line).is_err() || is_broken {
                 return;
@@ -111,16 +121,36 @@ fn lines(input: Box<dyn io::Read + Send>) -> mpsc::Receiver<io::Result<Vec<u8>>>
     lines
 }
 
-/// Returns the next line with its newline, or nothing at the end of the input. An oversized line is
-/// truncated to one byte over the limit.
-fn next_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
-    let mut line = Vec::new();
-    let limit = LINE_BYTES_MAX as u64 + 1;
-    io::Read::take(&mut *input, limit).read_until(b'\n', &mut line)?;
-    if line.len() > LINE_BYTES_MAX && !line.ends_with(b"\n") {
-        input.skip_until(b'\n')?;
+impl<R: BufRead> LineReader<R> {
+    fn new(input: R) -> Self {
+        Self {
+            input,
+            follows_cr: false,
+        }
     }
-    Ok(line)
+
+    /// Returns the next line without its ending. An oversized line is truncated to one byte over the limit.
+    fn next_line(&mut self) -> io::Result<Option<Vec<u8>>> {
+        if mem::take(&mut self.follows_cr) && self.input.fill_buf()?.starts_with(b"\n") {
+            self.input.consume(1);
+        }
+        let mut line = Vec::new();
+        loop {
+            let buffer = self.input.fill_buf()?;
+            if buffer.is_empty() {
+                return Ok((!line.is_empty()).then_some(line));
+            }
+            let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+            let length = end.unwrap_or(buffer.len());
+            line.extend_from_slice(&buffer[..length.min(LINE_BYTES_MAX + 1 - line.len())]);
+            if end.is_some() {
+                self.follows_cr = buffer[length] == b'\r';
+                self.input.consume(length + 1);
+                return Ok(Some(line));
+            }
+            self.input.consume(length);
+        }
+    }
 }
 
 fn row(number: usize, line: &[u8]) -> Row {
@@ -134,7 +164,9 @@ fn entry(line: &[u8]) -> Result<Entry, String> {
     if line.len() > LINE_BYTES_MAX {
         return Err(format!("the line is longer than {LINE_BYTES_MAX} bytes"));
     }
-    let line: Line = serde_json::from_slice(strip_bom(line)).map_err(|error| {
+    // Concatenated files have a byte order mark at the start of any line.
+    let text = decode_text(line).map_err(|_| "it is not UTF-8 text")?;
+    let line: Line = serde_json::from_str(&text).map_err(|error| {
         let message = error.to_string();
         let (cause, _) = message.rsplit_once(" at line ").unwrap_or((&message, ""));
         format!("{cause}, at column {}", error.column())
@@ -167,6 +199,7 @@ fn entry(line: &[u8]) -> Result<Entry, String> {
     );
     Ok(Entry {
         saved_at: None,
+        database: line.database.map_or(Ok(Database::DEFAULT), database)?,
         key: bytes("key", line.key, line.key_base64)?,
         value: bytes("value", line.value, line.value_base64)?.into(),
         content_type: line.content_type.unwrap_or_default(),
@@ -211,6 +244,7 @@ mod tests {
             (r#"{"key":"k""#, "EOF while parsing"),
             (r#"{"key":"k"}"#, "it has no value"),
             (r#"{"value":"v"}"#, "it has no key"),
+            (r#"{"database":16,"key":"k","value":"v"}"#, "no database 16"),
             (r#"{"key":"k","value":7}"#, "expected a string"),
             (
                 r#"{"key":"k","value":"v","value_base64":""}"#,
@@ -256,9 +290,18 @@ mod tests {
     fn oversized_line_does_not_affect_the_next() {
         let long = vec![b'x'; LINE_BYTES_MAX + 9];
         let text = [&long[..], b"\nnext"].concat();
-        let mut input = &text[..];
-        assert_eq!(next_line(&mut input).unwrap().len(), LINE_BYTES_MAX + 1);
-        assert_eq!(next_line(&mut input).unwrap(), b"next");
-        assert_eq!(next_line(&mut input).unwrap(), b"");
+        let mut input = LineReader::new(BufReader::new(&text[..]));
+        let mut next = || input.next_line().unwrap();
+        assert_eq!(next().unwrap().len(), LINE_BYTES_MAX + 1);
+        assert_eq!(next().unwrap(), b"next");
+        assert_eq!(next(), None);
+    }
+
+    #[test]
+    fn each_line_ending_counts_once() {
+        let mut input = LineReader::new(BufReader::with_capacity(1, &b"a\r\nb\rc\n\r\n\rd\r"[..]));
+        let lines = std::iter::from_fn(|| input.next_line().unwrap());
+        let expected = ["a", "b", "c", "", "", "d"].map(str::as_bytes);
+        assert_eq!(Vec::from_iter(lines), expected);
     }
 }

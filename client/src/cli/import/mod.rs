@@ -26,6 +26,7 @@ use clap::{Args, Subcommand};
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use holdfast_proto::{
     content_hash,
+    database::{DATABASES, Database},
     limits::{VALUE_BYTES_DEFAULT, VALUE_BYTES_MAX},
 };
 use indicatif::{ProgressBar, ProgressStyle};
@@ -238,12 +239,18 @@ impl Import<'_> {
             Row::Entry(entry) => entry,
             Row::Skipped(skipped) => return Ok(RowOutcome::Skipped(skipped)),
         };
-        let prefix = self.options.prefix.as_encoded_bytes();
-        entry.key.splice(..0, prefix.iter().copied());
+        entry.resolve_key(self.options.prefix.as_encoded_bytes());
         let skipped = |why| {
-            let name = display_bytes(&entry.key);
+            let name = match Database::split(&entry.key) {
+                (Database::DEFAULT, name) => display_bytes(name),
+                (other, name) => format!("{} in database {}", display_bytes(name), other.number()),
+            };
             Ok(RowOutcome::Skipped(Skipped { name, why }))
         };
+        // Outside database 0, the stored key is never empty, so no node would refuse it.
+        if Database::split(&entry.key).1.is_empty() {
+            return skipped(SkipReason::Refused("its key is empty".to_owned()));
+        }
         if entry
             .lifetimes
             .expiry()
@@ -431,6 +438,16 @@ fn guess_size_limit(entry: &Entry, has_policy: bool) -> Result<(), Error> {
     }
     let message = format!("value: it has {size} bytes, more than {limit}");
     Err(Error::too_large(Some("value"), &message, true))
+}
+
+fn database(number: i64) -> Result<Database, String> {
+    let database = u8::try_from(number).ok().and_then(Database::new);
+    database.ok_or_else(|| {
+        format!(
+            "Holdfast has no database {number}, only 0 to {}",
+            DATABASES - 1
+        )
+    })
 }
 
 fn rate(text: &str) -> Result<u32, String> {

@@ -1,21 +1,26 @@
-//! Imports every string and hash that SCAN finds in Redis or Valkey, byte for byte and with its TTL.
+//! Imports every string and hash that SCAN finds in one database of Redis or Valkey, byte for byte and with its TTL.
 //! Other types are only counted. SCAN may return a key twice, which is harmless.
 
 use std::{collections::HashMap, ffi::OsString, time::Duration};
 
 use ::redis::{
-    AsyncConnectionConfig, ErrorKind, InfoDict, IntoConnectionInfo as _, RedisError, Value,
-    aio::MultiplexedConnection, cmd, pipe,
+    AsyncConnectionConfig, Cmd, ConnectionInfo, ErrorKind, FromRedisValue, InfoDict,
+    IntoConnectionInfo as _, RedisError, Value,
+    aio::{ConnectionLike as _, MultiplexedConnection},
+    cmd, from_redis_value, pipe,
 };
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use holdfast_proto::{limits::VALUE_BYTES_MAX, redis_hash};
+use holdfast_proto::{database::Database, limits::VALUE_BYTES_MAX, redis_hash};
 
 use super::{
-    Entry, Failure, ImportArguments, Row, SOURCE_TIMEOUT, SkipReason, Source, Url, display_bytes,
-    entry::Lifetimes, now,
+    Entry, Failure, ImportArguments, Row, SOURCE_TIMEOUT, SkipReason, Source, Url, database,
+    display_bytes, entry::Lifetimes, now,
 };
-use crate::{Code, cli::failure::print_stderr};
+use crate::{
+    Code,
+    cli::{failure::print_stderr, output::safe},
+};
 
 const PASSWORD: &str = "REDISCLI_AUTH";
 /// The COUNT of each SCAN, which blocks other Redis clients while it runs.
@@ -23,6 +28,8 @@ const SCAN_KEYS: usize = 500;
 /// The COUNT of each HSCAN. Fields may be large.
 const SCAN_FIELDS: usize = 100;
 const READS_IN_FLIGHT: usize = 32;
+/// How often a key of a full server is read, if it changes during the read.
+const WATCHED_READS_MAX: usize = 10;
 
 /// The names and values of a hash's fields.
 type Fields = Vec<(Vec<u8>, Vec<u8>)>;
@@ -35,13 +42,24 @@ pub(in crate::cli) struct RedisArguments {
     /// Import only keys that match this Redis glob pattern
     #[arg(long, value_name = "PATTERN")]
     r#match: Option<OsString>,
+    /// The database to import into. Defaults to the one in the URL. gRPC and REST read database 0
+    #[arg(long, value_name = "N")]
+    database: Option<u8>,
     #[command(flatten)]
     pub(super) options: ImportArguments,
 }
 
 pub(super) async fn open(arguments: &RedisArguments) -> Result<Source, Failure> {
-    let mut redis = connect(&arguments.url).await?;
+    let info = connection_info(&arguments.url)?;
+    let source = info.redis_settings().db();
+    let database = database(arguments.database.map_or(source, i64::from))
+        .map_err(|why| Failure::usage("database", format!("{why}; choose one with --database")))?;
+    let mut redis = connect(info).await?;
     check_mode(&mut redis).await?;
+    // A URL without a path means database 0, but reads like the whole server.
+    if source == 0 {
+        warn_of_other_databases(&mut redis).await;
+    }
     let pattern = arguments.r#match.clone().map(OsString::into_encoded_bytes);
     let total = match &pattern {
         None => Some(
@@ -71,7 +89,7 @@ pub(super) async fn open(arguments: &RedisArguments) -> Result<Source, Failure> 
         }
     });
     let rows = keys.try_flatten();
-    let rows = rows.map_ok(move |key| read(redis.clone(), key));
+    let rows = rows.map_ok(move |key| read(redis.clone(), key, database));
     Ok(Source {
         rows: rows.try_buffered(READS_IN_FLIGHT).boxed(),
         rows_total: total,
@@ -104,7 +122,25 @@ async fn check_mode(redis: &mut MultiplexedConnection) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Failure> {
+async fn warn_of_other_databases(redis: &mut MultiplexedConnection) {
+    // An ACL may forbid INFO.
+    let keyspace: Result<String, _> = cmd("INFO").arg("keyspace").query_async(redis).await;
+    let keyspace = keyspace.unwrap_or_default();
+    let numbers = keyspace
+        .lines()
+        .filter_map(|line| line.strip_prefix("db")?.split(':').next());
+    for number in numbers.filter(|&number| number != "0") {
+        print_stderr(&safe(&format!(
+            "warning: database {number} has keys too; to import them, repeat the import with /{number} as the URL's path"
+        )));
+    }
+}
+
+async fn read(
+    mut redis: MultiplexedConnection,
+    key: Vec<u8>,
+    database: Database,
+) -> Result<Row, Failure> {
     let kind: String = cmd("TYPE")
         .arg(&key)
         .query_async(&mut redis)
@@ -139,6 +175,7 @@ async fn read(mut redis: MultiplexedConnection, key: Vec<u8>) -> Result<Row, Fai
         _ => None,
     };
     Ok(Row::Entry(Entry {
+        database,
         key,
         value: value.into(),
         content_type: content_type.to_owned(),
@@ -152,10 +189,12 @@ async fn read_string(
     redis: &mut MultiplexedConnection,
     key: &[u8],
 ) -> Result<(i64, Vec<u8>), RedisError> {
-    let mut read = pipe();
-    read.atomic().cmd("PTTL").arg(key);
-    read.cmd("GETRANGE").arg(key).arg(0).arg(VALUE_BYTES_MAX);
-    read.query_async(redis).await
+    read_with_ttl(
+        redis,
+        key,
+        cmd("GETRANGE").arg(key).arg(0).arg(VALUE_BYTES_MAX),
+    )
+    .await
 }
 
 /// Reads the TTL and the fields atomically. Returns the fields in their stored form.
@@ -163,10 +202,52 @@ async fn read_hash(
     redis: &mut MultiplexedConnection,
     key: &[u8],
 ) -> Result<(i64, Vec<u8>), RedisError> {
-    let mut read = pipe();
-    read.atomic().cmd("PTTL").arg(key).cmd("HGETALL").arg(key);
-    let (ttl_ms, fields): (i64, Fields) = read.query_async(redis).await?;
+    let (ttl_ms, fields): (i64, Fields) =
+        read_with_ttl(redis, key, cmd("HGETALL").arg(key)).await?;
     Ok((ttl_ms, encode(&fields)))
+}
+
+/// Runs PTTL and `read` on one state of the key.
+///
+/// At `maxmemory`, Redis 7 refuses to queue any command in MULTI. The reads then follow WATCH, and an
+/// empty transaction confirms that the key has not changed.
+async fn read_with_ttl<T: FromRedisValue>(
+    redis: &mut MultiplexedConnection,
+    key: &[u8],
+    read: &Cmd,
+) -> Result<(i64, T), RedisError> {
+    let mut queued = pipe();
+    queued
+        .cmd("MULTI")
+        .cmd("PTTL")
+        .arg(key)
+        .add_command(read.clone())
+        .cmd("EXEC");
+    let replies = redis.req_packed_commands(&queued, 0, queued.len()).await?;
+    let is_full =
+        |reply: &Value| matches!(reply, Value::ServerError(error) if error.code() == "OOM");
+    if !replies.iter().any(is_full) {
+        let (_, _, _, found): (Value, Value, Value, _) =
+            from_redis_value(Value::Array(replies).extract_error()?)?;
+        return Ok(found);
+    }
+    let mut watched = pipe();
+    watched
+        .cmd("WATCH")
+        .arg(key)
+        .ignore()
+        .cmd("PTTL")
+        .arg(key)
+        .add_command(read.clone());
+    watched.cmd("MULTI").ignore().cmd("EXEC");
+    for _ in 0..WATCHED_READS_MAX {
+        let (ttl_ms, value, executed): (i64, T, Value) = watched.query_async(redis).await?;
+        if executed != Value::Nil {
+            return Ok((ttl_ms, value));
+        }
+    }
+    let why = "a key keeps changing while it is read; raise `maxmemory`, or run the import again";
+    Err(RedisError::from((ErrorKind::Client, why)))
 }
 
 /// Measures a hash in pages, because HGETALL of a huge one would block Redis and fill the memory.
@@ -191,22 +272,27 @@ fn encode(fields: &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> {
     redis_hash::encode(fields.iter().map(|(name, value)| (&name[..], &value[..])))
 }
 
-async fn connect(url: &Url) -> Result<MultiplexedConnection, Failure> {
-    let invalid = |_| {
-        let message = "expected a URL such as redis://HOST:6379/0 or rediss://HOST:6379/0; in a password, write @ as %40 and / as %2F";
-        Failure::usage("url", message)
-    };
-    let mut info = url.0.as_str().into_connection_info().map_err(invalid)?;
+fn invalid_url(_: RedisError) -> Failure {
+    let message = "expected a URL such as redis://HOST:6379/0 or rediss://HOST:6379/0; in a password, write @ as %40 and / as %2F";
+    Failure::usage("url", message)
+}
+
+fn connection_info(url: &Url) -> Result<ConnectionInfo, Failure> {
+    let mut info = url.0.as_str().into_connection_info().map_err(invalid_url)?;
     let settings = info.redis_settings().clone();
     if let Ok(password) = std::env::var(PASSWORD)
         && settings.password().is_none()
     {
         info = info.set_redis_settings(settings.set_password(password));
     }
+    Ok(info)
+}
+
+async fn connect(info: ConnectionInfo) -> Result<MultiplexedConnection, Failure> {
     let timeouts = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(SOURCE_TIMEOUT))
         .set_response_timeout(Some(SOURCE_TIMEOUT));
-    let client = ::redis::Client::open(info).map_err(invalid)?;
+    let client = ::redis::Client::open(info).map_err(invalid_url)?;
     let connected = client.get_multiplexed_async_connection_with_config(&timeouts);
     connected.await.map_err(redis_failure)
 }

@@ -1,9 +1,12 @@
 //! Verifies a finished import by counting its keys in the cluster. Keeps 16 bytes per key.
 
-use std::{collections::HashMap, time::SystemTime};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::SystemTime,
+};
 
 use futures::TryStreamExt as _;
-use holdfast_proto::{content_hash, limits::SCAN_LIMIT_MAX};
+use holdfast_proto::{content_hash, database::Database, limits::SCAN_LIMIT_MAX};
 use indicatif::ProgressBar;
 
 use super::entry::Entry;
@@ -13,22 +16,20 @@ use crate::{Client, Consistency, Error};
 pub(super) struct ExpectedKeys {
     /// Maps each key's hash to its expiry, in Unix milliseconds.
     keys: HashMap<u64, u64>,
-    /// The longest common prefix of the keys.
-    prefix: Option<Vec<u8>>,
+    /// The longest common prefix of the keys in each database, because a scan covers only one.
+    prefixes: BTreeMap<Database, Vec<u8>>,
 }
 
 impl ExpectedKeys {
     pub(super) fn add(&mut self, entry: &Entry) {
         let expiry = entry.lifetimes.expiry().map_or(u64::MAX, millis);
         self.keys.insert(content_hash(&entry.key), expiry);
-        match &mut self.prefix {
-            None => self.prefix = Some(entry.key.clone()),
-            Some(prefix) => {
-                let common = prefix.iter().zip(&entry.key);
-                let common = common.take_while(|(one, other)| one == other).count();
-                prefix.truncate(common);
-            }
-        }
+        let (database, _) = Database::split(&entry.key);
+        let prefix = self.prefixes.entry(database);
+        let prefix = prefix.or_insert_with(|| entry.key.clone());
+        let common = prefix.iter().zip(&entry.key);
+        let common = common.take_while(|(one, other)| one == other).count();
+        prefix.truncate(common);
     }
 
     /// Returns the number of expected keys that the cluster lacks.
@@ -38,16 +39,18 @@ impl ExpectedKeys {
         now: impl Fn() -> SystemTime,
         bar: &ProgressBar,
     ) -> Result<u64, Error> {
-        let scan = client.scan().prefix(self.prefix.unwrap_or_default());
-        // A partitioned replica could return outdated keys.
-        let scan = scan.consistency(Consistency::Linearizable);
-        let mut found = scan.keys_only().limit(SCAN_LIMIT_MAX).stream();
-        while !self.keys.is_empty() {
-            let Some(entry) = found.try_next().await? else {
-                break;
-            };
-            if self.keys.remove(&content_hash(&entry.key)).is_some() {
-                bar.inc(1);
+        for prefix in self.prefixes.into_values() {
+            let scan = client.scan().prefix(prefix);
+            // A partitioned replica could return outdated keys.
+            let scan = scan.consistency(Consistency::Linearizable);
+            let mut found = scan.keys_only().limit(SCAN_LIMIT_MAX).stream();
+            while !self.keys.is_empty() {
+                let Some(entry) = found.try_next().await? else {
+                    break;
+                };
+                if self.keys.remove(&content_hash(&entry.key)).is_some() {
+                    bar.inc(1);
+                }
             }
         }
         // Keys that have expired since the import are not missing.
@@ -105,7 +108,7 @@ mod tests {
                 key: key.into(),
                 ..Entry::default()
             });
-            assert_eq!(expected.prefix.as_deref(), Some(prefix.as_bytes()));
+            assert_eq!(expected.prefixes[&Database::DEFAULT], prefix.as_bytes());
         }
     }
 }

@@ -84,6 +84,12 @@ fn invalid_yaml_reports_its_line() {
         "not valid YAML",
     );
     refused("node:\n  name: a\n bad: 1\n", 3, "not valid YAML");
+    refused(
+        "node:\n  name:\u{a0}a\n  zone: b\n",
+        2,
+        "U+00A0, a no-break",
+    );
+    refused("node:\n  name: a\u{a0}b\n bad: 1\n", 3, "not valid YAML");
     refused("node:\n  name: a\n  name: b\n", 3, "duplicate key `name`");
     refused(
         "node: {}\nlisten: {}\nnode: {}\n",

@@ -219,7 +219,21 @@ fn byte_order_marks_and_trailing_space_are_ignored() {
     assert!(config.tls.client.is_some());
 
     std::fs::write(&token, b"\xFF\xFEa\0").unwrap();
-    assert!(fixture.complaints().contains("UTF-16"));
+    assert_eq!(fixture.loaded().secrets.get("t").unwrap().expose(), "a");
+    std::fs::write(&token, b"a\xFF").unwrap();
+    assert!(fixture.complaints().contains("line 1 is not UTF-8"));
+}
+
+#[test]
+fn utf16_files_are_read() {
+    let fixture = fixture(&format!("tls: {{client: {{{FILES}}}}}"));
+    let pems = ["tls.crt", "tls.key", "ca.crt"].map(|name| fixture.directory.path().join(name));
+    for path in pems.into_iter().chain([fixture.file()]) {
+        let text = format!("\u{feff}{}", std::fs::read_to_string(&path).unwrap());
+        let bytes = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        std::fs::write(path, bytes).unwrap();
+    }
+    assert!(fixture.loaded().tls.client.is_some());
 }
 
 #[test]

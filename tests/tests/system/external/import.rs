@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tracing::info;
 
 use crate::{
+    api::resp::connection::{RespConnection, RespReply},
     cli::commands::{Ran, Running, User, holdfast, run},
     in_process, stored,
 };
@@ -314,6 +315,114 @@ async fn redis_import_is_binary_safe_and_resumable() -> anyhow::Result<()> {
         "{summary}"
     );
     assert_eq!(keys(&user).await?, MANY + 3);
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn redis_import_reads_a_full_server() -> anyhow::Result<()> {
+    let redis = Redis::start().await?;
+    for command in [
+        "SET timed v EX 600",
+        "HSET hash field value",
+        "CONFIG SET maxmemory 1",
+    ] {
+        let words = Vec::from_iter(command.split(' '));
+        redis
+            .execute::<redis::Value>(redis::cmd(words[0]).arg(&words[1..]))
+            .await?;
+    }
+    let (cluster, user) = alone().await?;
+    let url = format!("redis://{}", redis.address());
+    let imported = imports(&user, &["import", "redis", &url], None).await?;
+    ensure!(imported.code == Some(0), "{imported:?}");
+    assert_eq!(user.json("get hash").await?["value"], "5:field,5:value,");
+    let timed = user.json("get timed").await?;
+    let left = timed["expires_in_ms"].as_u64().context("no expiry")?;
+    ensure!(timed["value"] == "v" && left <= 600_000, "{timed}");
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn redis_import_keeps_databases_apart() -> anyhow::Result<()> {
+    let redis = Redis::with(&["--databases", "32"]).await?;
+    let mut source = RespConnection::open(redis.address()).await?;
+    for number in [0, 1, 20] {
+        source.call(&format!("SELECT {number}")).await?;
+        source.call(&format!("SET key from-{number}")).await?;
+    }
+    let cluster = in_process().in_memory().nodes(1, 1).resp().start().await?;
+    let user = User::of(&cluster, 0);
+    for (rest, code, message) in [
+        ("", 0, "database 20 has keys too"),
+        ("/1", 0, ""),
+        ("/20", 2, "choose one with --database"),
+        ("/20 --database 2", 0, ""),
+    ] {
+        let line = format!("import redis redis://{}{rest}", redis.address());
+        let ran = imports(&user, &Vec::from_iter(line.split(' ')), None).await?;
+        ensure!(
+            ran.code == Some(code) && ran.stderr.contains(message),
+            "{rest}: {ran:?}"
+        );
+    }
+    let mut target = RespConnection::open(cluster.addresses(0).resp).await?;
+    for (number, value) in [(0, "from-0"), (1, "from-1"), (2, "from-20")] {
+        target.call(&format!("SELECT {number}")).await?;
+        assert_eq!(target.call("GET key").await?, RespReply::Bulk(value.into()));
+    }
+    cluster.stop().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn export_and_import_keep_every_database() -> anyhow::Result<()> {
+    let cluster = in_process()
+        .in_memory()
+        .nodes(1, 1)
+        .shards(3)
+        .resp()
+        .start()
+        .await?;
+    let user = User::of(&cluster, 0);
+    let mut redis = RespConnection::open(cluster.addresses(0).resp).await?;
+    for number in [0, 1, 15] {
+        redis.call(&format!("SELECT {number}")).await?;
+        redis.call(&format!("SET key in-{number} EX 600")).await?;
+    }
+    redis.call("HSET hash field value").await?;
+    let exported = user.types("export jsonl").await?;
+    let databases = exported.text();
+    let databases = databases
+        .lines()
+        .map(|line| anyhow::Ok(serde_json::from_str::<Value>(line)?["database"].as_u64()));
+    assert_eq!(
+        databases.collect::<Result<Vec<_>, _>>()?,
+        [None, Some(1), Some(15), Some(15)]
+    );
+    let some = user.types("export jsonl --prefix k").await?;
+    assert_eq!(some.text().lines().count(), 3);
+
+    redis.call("FLUSHALL").await?;
+    let import = async |options: &[&str]| {
+        let mut command = holdfast(["-e", &user.endpoint, "import", "jsonl"]);
+        run(command.args(options), &exported.stdout).await
+    };
+    let imported = import(&[]).await?;
+    ensure!(
+        imported.text().ends_with("verified 4 imported keys\n"),
+        "{imported:?}"
+    );
+    assert_eq!(user.types("export jsonl").await?.text(), exported.text());
+    assert_eq!(import(&["--prefix", "old:"]).await?.code, Some(0));
+    assert_eq!(
+        redis.call("GET old:key").await?,
+        RespReply::Bulk("in-15".into())
+    );
+    assert_eq!(
+        redis.call("HGET hash field").await?,
+        RespReply::Bulk("value".into())
+    );
     cluster.stop().await
 }
 

@@ -11,7 +11,7 @@ use std::{
 };
 
 use aws_credential_types::Credentials;
-use holdfast_proto::v1::FailureClass;
+use holdfast_proto::{input::decode_text, v1::FailureClass};
 use holdfast_runtime::{clock::Clock, task};
 use http::{HeaderValue, Method, header::CONTENT_TYPE};
 use parking_lot::Mutex;
@@ -172,17 +172,19 @@ impl AssumedRole {
 
     async fn request(&self) -> io::Result<OriginRequest> {
         let path = self.identity.token_file.clone();
-        let token =
-            task::blocking(move || io::read_to_string(File::open(path)?.take(BYTES_MAX))).await??;
+        let bytes = task::blocking(move || {
+            let mut bytes = Vec::new();
+            File::open(path)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
+            io::Result::Ok(bytes)
+        })
+        .await??;
+        let token = decode_text(&bytes).map_err(io::Error::other)?;
         let body = Serializer::new(String::new())
             .append_pair("Action", "AssumeRoleWithWebIdentity")
             .append_pair("Version", "2011-06-15")
             .append_pair("RoleArn", &self.identity.role_arn)
             .append_pair("RoleSessionName", "holdfast")
-            .append_pair(
-                "WebIdentityToken",
-                token.trim_start_matches('\u{feff}').trim(),
-            )
+            .append_pair("WebIdentityToken", token.trim())
             .finish();
         let mut headers = headers::plain();
         headers.insert(

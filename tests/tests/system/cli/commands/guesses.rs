@@ -149,11 +149,24 @@ async fn units_dates_and_paths_are_read_as_typed() -> anyhow::Result<()> {
     let exported = std::fs::read_to_string(home.path().join("out"))?;
     ensure!(exported.contains("2090-01-31T12:00:00.000Z"), "{exported}");
 
-    std::fs::write(home.path().join("utf16"), b"\xff\xfea\0b\0")?;
-    for option in ["--token-file", "--ca"] {
-        let ran = at_home(&format!("get k {option}=~/utf16")).await?;
+    let lines = "\u{feff}{\"key\":\"a\",\"value\":\"1\"}\r{\"key\":\"ä\",\"value\":\"€\"}\r\n";
+    let utf16 = Vec::from_iter(lines.encode_utf16().flat_map(u16::to_le_bytes));
+    std::fs::write(home.path().join("utf16"), utf16)?;
+    let imported = at_home("import jsonl ~/utf16").await?;
+    ensure!(imported.code == Some(0), "{imported:?}");
+    assert_eq!(at_home("get ä --raw").await?.text(), "€");
+
+    std::fs::write(home.path().join("token"), b"\xff\xfea\0b\0")?;
+    assert_eq!(at_home("get k --token-file=~/token").await?.code, Some(0));
+    for (option, bytes, cause) in [
+        ("--token-file", &b" \n"[..], "is empty"),
+        ("--token-file", b"a\xff", "not UTF-8"),
+        ("--ca", b"\x30\x82\x01", "expected PEM"),
+    ] {
+        std::fs::write(home.path().join("bad"), bytes)?;
+        let ran = at_home(&format!("get k {option}=~/bad")).await?;
         ensure!(
-            ran.code == Some(2) && ran.stderr.contains("UTF-16"),
+            ran.code == Some(2) && ran.stderr.contains(cause),
             "{option}: {ran:?}"
         );
     }

@@ -47,7 +47,7 @@ async fn help_names_every_option_and_needs_no_node() -> anyhow::Result<()> {
             format!("--postgres --table --time-zone {IMPORT}"),
         ),
         ("import cachish", format!("--config --dir {IMPORT}")),
-        ("import redis", format!("<URL> --match {IMPORT}")),
+        ("import redis", format!("<URL> --match --database {IMPORT}")),
         ("import jsonl", format!("[FILE] {IMPORT}")),
         ("export jsonl", "[FILE] --prefix --local".into()),
         ("cluster", "status health transfer-leader".into()),
