@@ -99,6 +99,37 @@ async fn sslmode_decides_encryption_and_verification() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs postgres, openssl"]
+async fn version_1_certificate_encrypts_but_is_not_verified() -> anyhow::Result<()> {
+    let directory = tempfile::tempdir()?;
+    // Since OpenSSL 3.2, version 1 needs an option that earlier releases lack.
+    let script = "openssl genrsa -out key 2048 && (openssl req -x509v1 -key key -subj /CN=db -out cert \
+        || openssl req -new -key key -subj /CN=db | openssl x509 -req -signkey key -out cert)";
+    let mut shell = std::process::Command::new("sh");
+    let made = shell
+        .args(["-c", script])
+        .current_dir(&directory)
+        .output()?;
+    assert!(made.status.success(), "{made:?}");
+    let [cert, key] = ["cert", "key"].map(|name| directory.path().join(name));
+    let verified = format!("sslmode=verify-ca&sslrootcert={}", cert.display());
+    let server = Postgres::encrypted(&holdfast_tests::certificates::Identity { cert, key }).await?;
+    let database = Database::on(server, "").await?;
+    let address = database.server.address().to_string();
+    let found = query_by_url(&database, &address, "sslmode=prefer", IS_ENCRYPTED).await?;
+    assert_eq!(found.as_deref(), Some("true"));
+    let query = query_by_url(&database, &address, &verified, IS_ENCRYPTED);
+    let (found, causes) = holdfast_node::upstream::cause::capture(query).await;
+    assert_eq!(found?, None);
+    let cause = causes.of(&FailureClass::Connect.into());
+    assert!(
+        cause.contains("version 1") && !cause.contains("sslrootcert"),
+        "{cause}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
 #[ignore = "needs postgres"]
 async fn target_session_attrs_selects_the_host() -> anyhow::Result<()> {
     let database = Database::with("").await?;
