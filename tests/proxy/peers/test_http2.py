@@ -30,7 +30,8 @@ def serve(stack, directory, *options):
 
 
 def curl(url, ca, *options):
-    return subprocess.run(["curl", "-sf", "--noproxy", "*", "--cacert", ca, *options, url], capture_output=True)
+    command = ["curl", "-sf", "--noproxy", "*", "--cacert", ca, *options, url]
+    return subprocess.run(command, capture_output=True, check=False)
 
 
 @pytest.fixture(scope="module")
