@@ -139,9 +139,10 @@ mod tests {
             std::future::poll_fn(|context| channel.poll_ready(context))
                 .await
                 .unwrap();
-            channel.call(http::Request::new(tonic::body::Body::empty()))
+            // Wrapped, because it must not be awaited here.
+            Some(channel.call(http::Request::new(tonic::body::Body::empty())))
         };
-        let running = call().await;
+        let running = call().await.unwrap();
         let (mut peer, _) = listener.accept().await.unwrap();
         peer.set_nodelay(true).unwrap();
         peer.read_exact(&mut [0; 24]).await.unwrap();

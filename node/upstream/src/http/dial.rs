@@ -8,6 +8,7 @@ use std::{
     fmt, io,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
     path::PathBuf,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -20,7 +21,6 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
     sync::Semaphore,
-    time::{Instant, timeout_at},
 };
 use tokio_rustls::TlsConnector;
 use url::Host;
@@ -135,14 +135,17 @@ impl Dialer {
         origin: &Origin,
         policy: &AddressPolicy,
     ) -> Result<Connection, DialError> {
-        let deadline = Instant::now() + self.connect_timeout;
-        let connected = timeout_at(deadline, Box::pin(self.connect(origin, policy))).await;
-        let handshake = connected.map_err(|_| DialError::Timeout)??;
-        if self.is_handshake_patient {
-            return handshake.await;
+        let mut late = pin!(tokio::time::sleep(self.connect_timeout));
+        let handshake = tokio::select! {
+            biased;
+            connected = Box::pin(self.connect(origin, policy)) => connected?,
+            () = &mut late => return Err(DialError::Timeout),
+        };
+        tokio::select! {
+            biased;
+            opened = handshake => opened,
+            () = late, if !self.is_handshake_patient => Err(DialError::Timeout),
         }
-        let opened = timeout_at(deadline, handshake).await;
-        opened.map_err(|_| DialError::Timeout)?
     }
 
     /// Connects, and returns the handshake that is still to be made.

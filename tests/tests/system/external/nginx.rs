@@ -122,7 +122,7 @@ async fn unchanged_file_is_revalidated_by_etag() -> anyhow::Result<()> {
     nginx.write("a", "first")?;
     // The validators of a file that has only just changed are not used.
     let file = fs::File::open(nginx.files().join("a"))?;
-    file.set_modified(std::time::SystemTime::now() - MINUTE)?;
+    file.set_modified(file.metadata()?.modified()? - MINUTE)?;
     let cluster = cluster(&nginx, ", ttl: 1min, stale_while_revalidate: 1h").await?;
     let (client, terms) = (cluster.client(1), cluster.terms().await?);
     let first = stored(&client, "file/a").await?.answer;

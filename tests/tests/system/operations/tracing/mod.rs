@@ -221,7 +221,7 @@ async fn proxied_request_has_an_http_span() -> anyhow::Result<()> {
         let caller = Web::new(listen).with("traceparent", &format!("00-{trace}-{CALLER}-01"));
         ensure!(caller.send(method.parse()?, "/a", "").await?.status() == 200);
         let name = format!("{method} api");
-        let span = collector.span(trace, &cluster.name(0), &name).await?;
+        let span = collector.span(trace, cluster.name(0), &name).await?;
         assert_eq!(attribute(&span.attributes, "http.request.method"), method);
         let has = |start| {
             span.attributes
