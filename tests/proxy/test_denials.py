@@ -46,6 +46,17 @@ def test_brief_denial_of_every_url_keeps_the_fallback(
             assert statuses(follower.proxy_port, PATHS, **caller) == {expected}
 
 
+def test_brief_denial_keeps_a_fallback_that_the_follower_had_yet_to_get(start: Start, own_api: Api) -> None:
+    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
+    own_api.routes = dict.fromkeys(PATHS, (200, {}, b"content"))
+    assert statuses(leader.proxy_port, PATHS) == {200}
+    # The leader commits the last response later, with a group.
+    own_api.routes = dict.fromkeys(PATHS, (404, {}, b"no"))
+    assert statuses(follower.proxy_port, [PATHS[-1], *reversed(PATHS)]) == {404}
+    own_api.routes = dict.fromkeys(PATHS, DOWN)
+    assert statuses(follower.proxy_port, PATHS) == {200}
+
+
 def test_denied_response_is_not_served_in_a_hang(start: Start, own_api: Api, hang: Callable) -> None:
     [node] = start({"url": own_api.url}, proxy={"response_timeout": "6s"}, **DEFAULTS)
     own_api.routes = dict.fromkeys(PATHS, (200, {}, b"content"))

@@ -69,8 +69,9 @@ impl Call<'_> {
     /// Gives the call's own reader a denial that has only demoted the stored response.
     pub(super) fn relay_denial(&self, exchange: &Exchange) -> FetchReport {
         self.calls.state().errors.set(&self.claim.key, None);
+        let demoted = self.live().map(|stored| stored.view.changed());
         self.claim.call.respond(Received {
-            revision: self.flight.committed(),
+            revision: self.flight.committed().or(demoted),
             ..self.received(exchange, Disposition::Unshared)
         });
         let status = exchange.response.status.as_u16().into();

@@ -112,7 +112,7 @@ pub(super) struct Received {
     pub(super) disposition: Disposition,
     /// Set unless its status or headers reserve it for the call's own reader.
     pub(super) sharing: Option<Sharing>,
-    /// The revision of its commit, or of the withdrawal that it has caused.
+    /// The revision of its commit, or of the withdrawal or demotion that it stands for.
     pub(super) revision: Option<Revision>,
     /// Its entry, if readers get it ahead of the commit.
     pub(super) pending: Option<Arc<PendingFill>>,

@@ -123,7 +123,8 @@ impl OriginCalls {
                         &relayed.response,
                         relayed.disposition,
                         bytes_max,
-                        read.has_stored,
+                        // The leader may have an entry that has not reached this node.
+                        read.has_stored || revision.is_some(),
                     );
                 }
                 Reply::Response { relayed, revision }
