@@ -134,6 +134,7 @@ impl Client {
                     return Err(error.into());
                 }
                 Err(SendError { error, .. }) => {
+                    self.pool.drop_older_than(&used);
                     let upstream = self.name.as_str();
                     tracing::debug!(
                         target: "holdfast_node::upstream::http::client",

@@ -80,6 +80,14 @@ impl Pool {
         }
     }
 
+    /// Drops the HTTP/1 connections that have been idle for as long as one that the origin has just closed. They
+    /// would fare no better, and each would cost a failing origin another call.
+    pub(super) fn drop_older_than(&self, closed: &Connection) {
+        self.idle.lock().connections.retain(|own| {
+            own.is_http2() || own.origin != closed.origin || own.idle_since > closed.idle_since
+        });
+    }
+
     fn take_any(
         &self,
         origin: &Origin,
