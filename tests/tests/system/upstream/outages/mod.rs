@@ -120,7 +120,8 @@ async fn breaker_closes_and_overdue_keys_refresh() -> anyhow::Result<()> {
     origin.respond(Behaviour::compute(|_, call| Answer::text(call.to_string())));
     let policy = ", ttl: 10min, refresh: always, retry_base: 1s, retry_cap: 2s";
     let cluster = cluster(users(&origin, "", policy)).await?;
-    let client = cluster.client(1);
+    // A follower may report its reads after the breaker has opened, and one reader is let through by lot.
+    let client = cluster.client(cluster.leader().await?);
     let keys: Vec<String> = (0..KEYS).map(|n| format!("user/{n}")).collect();
     let fetched = keys.iter().map(|key| client.get(key).into_future());
     for read in join_all(fetched).await {
