@@ -28,7 +28,7 @@ keyvTest("batches", async (keyv) => {
   await keyv.setMany([{ key: "a", value: 1 }, { key: "b", value: 2, ttl: 600_000 }]);
   assert.deepEqual(await keyv.getMany(["a", "missing", "b"]), [1, undefined, 2]);
   assert.deepEqual(await keyv.hasMany(["a", "missing", "b"]), [true, false, true]);
-  assert.equal(await keyv.deleteMany(["a", "b"]), true);
+  assert.deepEqual(await keyv.deleteMany(["a", "b"]), [true, true]);
   assert.deepEqual(await keyv.getMany(["a", "b"]), [undefined, undefined]);
 });
 

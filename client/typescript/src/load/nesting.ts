@@ -14,7 +14,6 @@ export interface LoaderScope {
 }
 
 const storage = new AsyncLocalStorage<readonly LoaderScope[]>();
-let runningLoaders = 0;
 
 export function enclosingLoaders(): readonly LoaderScope[] {
   return storage.getStore()?.filter((scope) => scope.isRunning) ?? [];
@@ -22,12 +21,9 @@ export function enclosingLoaders(): readonly LoaderScope[] {
 
 /** Runs a loader in `scope`, which ends when the loader does. */
 export async function runInScope<T>(scope: LoaderScope, loader: () => Promise<T>): Promise<T> {
-  runningLoaders++;
   try {
     return await storage.run([...enclosingLoaders(), scope], loader);
   } finally {
     scope.isRunning = false;
-    // Before Node 24, an enabled storage slows every promise of the process.
-    if (--runningLoaders === 0) storage.disable();
   }
 }
