@@ -39,6 +39,10 @@ class GuideCluster(Cluster):
         self.wait_until_ready()
         self.base_url = self.url(api)
 
+    def config(self, node, apis):
+        # One of requests' own tests sends this name as `Host`.
+        return super().config(node, apis) | {"security": {"allowed_hosts": ["httpbin.org"]}}
+
     def choose(self):
         first, second, _ = self.servers
         until(lambda: sum(node.metric("is_leader") for node in self.servers) == 1)
