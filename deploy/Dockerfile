@@ -4,7 +4,7 @@
 # BuildKit (Docker 23 or newer, or DOCKER_BUILDKIT=1) caches RocksDB and the other dependencies for later builds.
 
 # Both images must use the same Debian release, so that their glibc versions match.
-ARG RUST=docker.io/library/rust:1.95-bookworm
+ARG RUST=docker.io/library/rust:1.100-bookworm
 # glibc, libgcc and CA certificates; no shell.
 ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 # To skip the build stage, name an image whose root has holdfast, holdfastd, LICENSE and THIRD-PARTY-NOTICES.txt, as an

@@ -48,7 +48,7 @@ jobs:
     runs-on: ${{ inputs.runner }}
     container:
       # Debian 12 has the oldest supported glibc, and the servers that the tests use.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Tests create namespaces and cgroups, leave orphans to reap, and keep data in /dev/shm, which defaults to 64 MB.
       options: --privileged --cgroupns host --init --shm-size 4g
       volumes:
@@ -91,7 +91,7 @@ jobs:
       - uses: actions/setup-node@v7
         if: inputs.test-tools
         with:
-          node-version: 22
+          node-version: 26
       - uses: actions/download-artifact@v8
         if: inputs.download
         with:

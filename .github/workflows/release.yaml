@@ -103,7 +103,7 @@ jobs:
     needs: publish
     runs-on: ubuntu-24.04
     # The cargo that packaged the tested crates.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     environment: crates-io
     permissions:
       contents: read
@@ -150,8 +150,7 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-node@v7
         with:
-          # Trusted publishing needs npm 11.5.1, which Node.js 22 lacks.
-          node-version: 24
+          node-version: 26
       - uses: actions/download-artifact@v8
         with:
           name: dist-clients

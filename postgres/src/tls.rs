@@ -15,7 +15,6 @@ use holdfast_proto::{
 use rustls::{
     ClientConfig, RootCertStore,
     client::danger::ServerCertVerifier,
-    crypto::ring::default_provider,
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
@@ -112,7 +111,7 @@ impl TlsOptions {
         &self,
         system_roots: impl FnOnce() -> Arc<RootCertStore>,
     ) -> Result<ClientConfig, rustls::Error> {
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(holdfast_proto::tls::crypto_provider());
         let verifier: Arc<dyn ServerCertVerifier> = match (self.mode, self.roots.clone()) {
             (Some(SslMode::VerifyFull), Some(roots)) => Arc::new(ServerVerifier::new(roots)),
             (_, Some(roots)) => Arc::new(ServerVerifier::new(roots).without_name_check()),

@@ -24,6 +24,12 @@ use x509_parser::{certificate::X509Certificate, x509::X509Version};
 /// The DER encoding of the object identifier of secp521r1.
 const P521_OID: &[u8] = &[0x06, 0x05, 0x2B, 0x81, 0x04, 0x00, 0x23];
 
+/// Returns the cryptography of all TLS connections. It has no post-quantum key exchange.
+#[expect(deprecated, reason = "the alternative, aws-lc, is a large C build")]
+pub fn crypto_provider() -> CryptoProvider {
+    crypto::ring::default_provider()
+}
+
 /// Why a PEM file is unusable. The message never quotes the file, which may hold a private key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -135,7 +141,7 @@ impl ServerVerifier {
     /// Creates a verifier that trusts `roots`. An empty store rejects every server.
     pub fn new(roots: Arc<RootCertStore>) -> Self {
         let algorithms = CryptoProvider::get_default().map_or_else(
-            || crypto::ring::default_provider().signature_verification_algorithms,
+            || crypto_provider().signature_verification_algorithms,
             |installed| installed.signature_verification_algorithms,
         );
         Self {

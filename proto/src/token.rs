@@ -36,9 +36,9 @@ const LAG_MAX: Revision = (1 << LAG_BITS) - 1;
 pub struct Token {
     epoch: u64,
     /// Sorted by shard. There are usually few entries.
-    seen: SmallVec<[(ShardId, Revision); 1]>,
+    seen: SmallVec<(ShardId, Revision), 1>,
     /// Sorted by number; only those that are in effect. With one shard, a read's token mostly has one.
-    hints: SmallVec<[(u32, Revision); 1]>,
+    hints: SmallVec<(u32, Revision), 1>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

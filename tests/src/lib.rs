@@ -19,3 +19,7 @@ pub mod tools;
 pub mod web;
 pub mod wire;
 pub mod writes;
+
+// Only their features are needed: see Cargo.toml.
+use criterion as _;
+use fred as _;

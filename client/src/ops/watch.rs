@@ -347,7 +347,7 @@ impl WatchDriver {
         self.outage = None;
         self.watch.is_connected.store(true, Ordering::Release);
         let token = answer::token(&response.token, false)?;
-        let token = Some(token).filter(|_| !response.token.is_empty());
+        let token = (!response.token.is_empty()).then_some(token);
         if let Some(token) = &token {
             self.position = ResumePoint::After(token.clone());
             // Later reads must reflect a change that was seen, but need not wait for mere progress.

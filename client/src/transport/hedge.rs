@@ -81,7 +81,7 @@ impl Hedging {
     pub(crate) fn spend(&self) -> bool {
         let spent = |saved: i64| (saved >= COST).then_some(saved - COST);
         self.saved
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spent)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, spent)
             .is_ok()
     }
 }

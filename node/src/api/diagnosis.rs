@@ -37,7 +37,11 @@ impl Diagnosis {
 
     /// Returns the bundle's files, in chunks that fit a message.
     pub(crate) async fn tell(&self) -> Vec<DiagnoseResponse> {
-        let metrics = self.shown.clone().scrape().await;
+        let metrics = self
+            .shown
+            .clone()
+            .scrape(super::admin::MetricsFormat::OpenMetrics)
+            .await;
         let files: [(&str, Vec<u8>); 3] = [
             ("config.json", self.config.load().as_bytes().to_vec()),
             ("metrics.txt", metrics.unwrap_or_default().into_bytes()),

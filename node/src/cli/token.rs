@@ -125,7 +125,7 @@ impl SecretApi {
         roots.add_parsable_certificates(
             CertificateDer::pem_slice_iter(authorities.as_bytes()).flatten(),
         );
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(holdfast_proto::tls::crypto_provider());
         let tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)

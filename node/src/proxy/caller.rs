@@ -40,7 +40,7 @@ impl RequestCredentials<'_> {
             has_others |= found.is_none();
             found.map(|found| _ = token.get_or_insert(found)).is_some()
         };
-        let mut removed = SmallVec::<[HeaderName; 1]>::new();
+        let mut removed = SmallVec::<HeaderName, 1>::new();
         for (name, value) in &*headers {
             if settings.is_credential_header(http, name)
                 && (is_token(value.as_bytes()) || settings.discards(http, name))

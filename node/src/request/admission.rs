@@ -80,7 +80,7 @@ pub(crate) struct Recorder<'a> {
     first_took: Option<Duration>,
     /// Follows from `first_took`.
     logs_success: bool,
-    counts: SmallVec<[(&'static Method, &'static str, Code, u64); 2]>,
+    counts: SmallVec<(&'static Method, &'static str, Code, u64), 2>,
 }
 
 impl Operations {

@@ -334,7 +334,7 @@ impl CapacityPool {
 
     fn take_within(&self, more: usize, limit: usize) -> bool {
         self.taken
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
                 now.checked_add(more).filter(|sum| *sum <= limit)
             })
             .is_ok()

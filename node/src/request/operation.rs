@@ -64,7 +64,7 @@ pub struct Operation {
     admission: Admission,
     method: &'static Method,
     /// The requests whose outcomes have not been recorded yet.
-    requests: Mutex<SmallVec<[RequestInfo; 1]>>,
+    requests: Mutex<SmallVec<RequestInfo, 1>>,
     respond_by: Deadline,
     request_is_complete: AtomicBool,
     /// The bytes charged to the client's limit on bytes in flight.

@@ -71,7 +71,7 @@ pub(crate) fn secret_values(
 
 /// Returns whether the value of a parameter may be a secret. `name` may be percent-encoded.
 fn is_secret_parameter(name: &[u8]) -> bool {
-    let letters: SmallVec<[u8; 32]> = percent_decode(name)
+    let letters: SmallVec<u8, 32> = percent_decode(name)
         .filter(u8::is_ascii_alphabetic)
         .map(|letter| letter.to_ascii_lowercase())
         .collect();

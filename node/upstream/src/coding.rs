@@ -141,7 +141,7 @@ mod tests {
         for (coding, encode) in both() {
             let bomb = encode(&vec![0; 8 << 20]);
             assert!(bomb.len() < 1 << 20, "{coding:?} {}", bomb.len());
-            let failed = coding.decode(bomb.clone(), 1 << 20);
+            let failed = coding.decode(bomb, 1 << 20);
             assert_eq!(failed, Err(FailureClass::TooLarge), "{coding:?}");
             // Nor does a second piece begin the count again.
             let twice: Bytes = [encode(&[0; 600]), encode(&[0; 600])].concat().into();

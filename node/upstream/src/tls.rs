@@ -8,7 +8,7 @@ use std::{
 };
 
 use holdfast_proto::{pem::Identity, tls::ServerVerifier};
-use rustls::{ClientConfig, RootCertStore, crypto::ring::default_provider};
+use rustls::{ClientConfig, RootCertStore};
 
 /// The system's root certificates, loaded on first use and shared by all upstreams.
 #[derive(Debug, Clone, Default)]
@@ -68,10 +68,11 @@ impl Tls {
 
     pub fn client(&self, system: &SystemRoots) -> Result<ClientConfig, rustls::Error> {
         let roots = self.roots.clone().unwrap_or_else(|| system.get());
-        let builder = ClientConfig::builder_with_provider(default_provider().into())
-            .with_safe_default_protocol_versions()?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ServerVerifier::new(roots)));
+        let builder =
+            ClientConfig::builder_with_provider(holdfast_proto::tls::crypto_provider().into())
+                .with_safe_default_protocol_versions()?
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(ServerVerifier::new(roots)));
         let mut config = match self.identity.as_deref() {
             Some(identity) => {
                 builder.with_client_auth_cert(identity.chain().to_vec(), identity.key())?

@@ -79,7 +79,7 @@ impl Quorum {
     /// Returns the latest instant that a quorum has reached, given each voter's own.
     pub(crate) fn latest(&self, reached: impl Fn(u64) -> Option<Duration>) -> Option<Duration> {
         let of_config = |config: &BTreeSet<u64>| {
-            let mut instants: SmallVec<[Option<Duration>; 8]> =
+            let mut instants: SmallVec<Option<Duration>, 8> =
                 config.iter().map(|&voter| reached(voter)).collect();
             instants.sort_unstable_by(|one, other| other.cmp(one));
             instants.get(config.len() / 2).copied().flatten()

@@ -153,7 +153,7 @@ impl RaftGroup {
     }
 
     /// On the leader, returns its term and the other members.
-    pub(super) fn followers(&self) -> Option<(u64, SmallVec<[u64; 8]>)> {
+    pub(super) fn followers(&self) -> Option<(u64, SmallVec<u64, 8>)> {
         self.metrics(|metrics| {
             if metrics.state != ServerState::Leader || metrics.running_state.is_err() {
                 return None;

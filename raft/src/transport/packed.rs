@@ -23,7 +23,7 @@ pub(crate) fn pack(entries: &[Entry]) -> Option<Bytes> {
     let entries = PackedEntries {
         entries: entries.to_vec(),
     };
-    let packed = lz4_flex::compress_prepend_size(&entries.encode_to_vec());
+    let packed = lz4_flex::block::compress_prepend_size(&entries.encode_to_vec());
     (packed.len() < bytes / 10 * 9).then(|| packed.into())
 }
 
@@ -36,7 +36,8 @@ pub(crate) fn unpack(packed: &[u8]) -> Result<Vec<Entry>, Status> {
     let damaged = |why: &dyn std::fmt::Display| {
         Status::invalid_argument(format!("compressed entries are damaged: {why}"))
     };
-    let bytes = lz4_flex::decompress_size_prepended(packed).map_err(|error| damaged(&error))?;
+    let bytes =
+        lz4_flex::block::decompress_size_prepended(packed).map_err(|error| damaged(&error))?;
     let entries = PackedEntries::decode(Bytes::from(bytes)).map_err(|error| damaged(&error))?;
     Ok(entries.entries)
 }

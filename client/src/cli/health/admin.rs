@@ -7,7 +7,7 @@ use std::{
 };
 
 use holdfast_proto::tls::AnyCertificate;
-use rustls::{ClientConfig, ClientConnection, StreamOwned, crypto::ring::default_provider};
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use tokio::sync::oneshot;
 
 use super::{Health, NOT_READY};
@@ -47,12 +47,13 @@ fn admin_address(
 }
 
 fn over_tls(address: SocketAddr) -> Option<Health> {
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .ok()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyCertificate::default()))
-        .with_no_client_auth();
+    let config =
+        ClientConfig::builder_with_provider(Arc::new(holdfast_proto::tls::crypto_provider()))
+            .with_safe_default_protocol_versions()
+            .ok()?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyCertificate::default()))
+            .with_no_client_auth();
     let connection = ClientConnection::new(Arc::new(config), address.ip().into()).ok()?;
     let socket = TcpStream::connect(address).ok()?;
     readyz(StreamOwned::new(connection, socket), address)

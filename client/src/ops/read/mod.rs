@@ -312,7 +312,7 @@ impl ReadOptions {
 
     /// Returns the token to send: the session's for a session read, merged with the caller's.
     pub(crate) fn token_for(&self, client: &Client) -> Option<Token> {
-        let kept = Some(client.token()).filter(|_| self.consistency == Consistency::Session);
+        let kept = (self.consistency == Consistency::Session).then(|| client.token());
         let mut token = kept.filter(|token| !token.is_empty());
         if let Some(named) = &self.token {
             // A token from another epoch is sent alone, because merging would silently drop it.

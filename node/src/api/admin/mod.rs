@@ -35,6 +35,7 @@ use holdfast_raft::Replicas;
 use hyper::body::Incoming;
 use tower::Service;
 
+pub(crate) use self::exposition::MetricsFormat;
 pub(crate) use self::{
     conditions::ConditionMonitor,
     guard::{DataPolicy, GuardedFrontEnd},
@@ -137,26 +138,28 @@ fn probe(checks: &Checks) -> Response {
 }
 
 async fn scrape(State(shown): State<Arc<AdminState>>, request: HeaderMap) -> Response {
-    let Some(page) = shown.scrape().await else {
+    let format = MetricsFormat::of_request(&request);
+    let Some(page) = shown.scrape(format).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
-    let (content_type, text) = exposition::negotiate(&request, page);
-    ([(CONTENT_TYPE, content_type), (VARY, "accept")], text).into_response()
+    let headers = [(CONTENT_TYPE, format.content_type()), (VARY, "accept")];
+    (headers, page).into_response()
 }
 
 impl AdminState {
-    /// Renders all metrics in the OpenMetrics format.
-    pub(crate) async fn scrape(self: Arc<Self>) -> Option<String> {
+    /// Renders all metrics.
+    pub(crate) async fn scrape(self: Arc<Self>, format: MetricsFormat) -> Option<String> {
         // Sizes are read from the disk.
         let scraped = holdfast_raft::task::blocking(move || {
             let is_ready = self.readiness.to_read().all_hold();
-            self.metrics.scrape(scrape::ScrapeSources {
+            let sources = scrape::ScrapeSources {
                 replicas: &self.replicas,
                 listeners: &self.listeners,
                 load: self.operations.load(),
                 refresher: &self.refresher,
                 is_ready,
-            })
+            };
+            self.metrics.scrape(sources, format)
         });
         scraped.await.ok()?.ok()
     }

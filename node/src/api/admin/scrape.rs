@@ -6,14 +6,12 @@ use std::{collections::HashSet, fmt, sync::atomic::AtomicU64};
 use holdfast_proto::{ShardId, timeline::FOREVER};
 use holdfast_raft::{Peers, Replica, Replicas, Route};
 use prometheus_client::{
-    encoding::{
-        EncodeLabelSet,
-        text::{encode_eof, encode_registry},
-    },
+    encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge, info::Info},
     registry::Registry,
 };
 
+use super::MetricsFormat;
 use crate::{
     eviction,
     net::{Listeners, resources},
@@ -101,7 +99,11 @@ struct ReplicaGauges {
 impl Metrics {
     /// Encodes all metrics as text. Blocks to read sizes from the disk, so call it on a blocking
     /// thread.
-    pub(crate) fn scrape(&self, sources: ScrapeSources<'_>) -> Result<String, fmt::Error> {
+    pub(crate) fn scrape(
+        &self,
+        sources: ScrapeSources<'_>,
+        format: MetricsFormat,
+    ) -> Result<String, fmt::Error> {
         let mut add = Registrar(Registry::with_prefix("holdfast"));
         register_node(&mut add, sources.is_ready);
         register_voters(&mut add, sources.replicas);
@@ -124,11 +126,7 @@ impl Metrics {
             }
         }
 
-        let mut text = String::new();
-        encode_registry(&mut text, &self.registry)?;
-        encode_registry(&mut text, &add.0)?;
-        encode_eof(&mut text)?;
-        Ok(text)
+        format.encode(&[&self.registry, &add.0])
     }
 }
 

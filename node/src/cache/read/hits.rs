@@ -32,7 +32,7 @@ pub(crate) struct HitBatch<'a> {
     reader: &'a HitReader,
     rules: Guard<Arc<Rules>>,
     requirement: ReadRequirement,
-    shards: SmallVec<[ShardHits<'a>; 1]>,
+    shards: SmallVec<ShardHits<'a>, 1>,
 }
 
 /// A key whose lookup has begun.
@@ -90,7 +90,7 @@ impl HitReader {
     /// Loads the entries of keys into the CPU's cache together, ahead of their lookups.
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         let mut batch = self.batch(&Token::default());
-        let staged: SmallVec<[_; STAGED_KEYS]> = keys.filter_map(|key| batch.stage(key)).collect();
+        let staged: SmallVec<_, STAGED_KEYS> = keys.filter_map(|key| batch.stage(key)).collect();
         batch.prefetch(&staged);
     }
 

@@ -201,7 +201,7 @@ impl ReadPath {
             shard.inherit(&batch.session, &batch.options.requirement);
             shards.push(Box::pin(async move {
                 let replica = shard.replica.clone();
-                let indexes: SmallVec<[usize; 2]> =
+                let indexes: SmallVec<usize, 2> =
                     shard.pending.iter().map(|key| key.index).collect();
                 let answered = shard.local_keys.saturating_sub(shard.awaiting_upstream());
                 let results = {

@@ -132,5 +132,5 @@ impl ListenerTls {
 
 /// Returns the ring provider. It is always passed explicitly, never installed as the default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(holdfast_proto::tls::crypto_provider())
 }

@@ -158,7 +158,7 @@ impl<'a> HitWriter<'a> {
 
     /// Returns the length of the commands that were answered.
     fn answer_all(&mut self, input: &[u8]) -> usize {
-        let mut keys: SmallVec<[_; STAGED_KEYS]> = SmallVec::new();
+        let mut keys: SmallVec<_, STAGED_KEYS> = SmallVec::new();
         let mut answers = Vec::new();
         let mut commands = [StagedCommand::default(); STAGED_KEYS];
         let mut answered = 0;
@@ -198,7 +198,7 @@ impl<'a> HitWriter<'a> {
     fn stage<'k>(
         &mut self,
         input: &'k [u8],
-        keys: &mut SmallVec<[StagedKey<'k>; STAGED_KEYS]>,
+        keys: &mut SmallVec<StagedKey<'k>, STAGED_KEYS>,
     ) -> Option<StagedCommand> {
         let mut rest = input;
         let (is_mget, count) = read_header(&mut rest)?;

@@ -133,7 +133,7 @@ impl ProbeCounter {
     fn try_begin(&self, limit: u32) -> bool {
         let another = |running| (running < limit).then(|| running + 1);
         self.0
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, another)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, another)
             .is_ok()
     }
 

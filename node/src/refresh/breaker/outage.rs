@@ -85,7 +85,7 @@ pub(crate) struct Outages {
 #[derive(Clone, Default)]
 struct Extent {
     /// The values with which each feature has failed.
-    values: [SmallVec<[u64; VARIETY_TO_REFUSE]>; FEATURES],
+    values: [SmallVec<u64, VARIETY_TO_REFUSE>; FEATURES],
     last_began_at: Millis,
     last_at: Millis,
     longest_wait: Duration,

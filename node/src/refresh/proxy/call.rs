@@ -318,10 +318,11 @@ impl<'a> Call<'a> {
         loop {
             tokio::time::sleep(PAUSE_MIN / 2).await;
             if self.elapsed() > *observed + PAUSE_MIN {
-                return pending().await;
+                break;
             }
             *observed = self.elapsed();
         }
+        pending().await
     }
 
     /// Keeps a slow call from blocking the queue. Resolves if the call has to end for that.

@@ -83,7 +83,7 @@ impl OverdueQueue {
     /// no capacity.
     pub(crate) fn to_read(&self, rows_max: usize) -> Option<(IndexScan, usize)> {
         let room = TURNS_MAX.saturating_sub(self.turns.len()).min(rows_max);
-        Some((self.scan.clone()?, room)).filter(|_| room > 0)
+        (room > 0).then_some((self.scan.clone()?, room))
     }
 
     /// Records the scan's progress. When it is complete, starts the next one, if any.

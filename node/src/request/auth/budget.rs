@@ -71,7 +71,7 @@ impl Budget {
         };
         let taken = rate
             .even_at
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         taken.map(|_| ()).map_err(|even_at| {
             let free_at = Duration::from_nanos(even_at) + rate.interval;
             free_at.saturating_sub(now + rate.burst)
@@ -98,7 +98,7 @@ impl Budget {
             (held <= own || sum <= most).then_some(sum)
         };
         self.bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .is_ok()
     }
 

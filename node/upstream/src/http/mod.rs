@@ -248,14 +248,14 @@ impl Http {
     }
 
     /// Returns the positions of the URLs, those that failed recently last.
-    fn endpoints(&self) -> SmallVec<[usize; 2]> {
+    fn endpoints(&self) -> SmallVec<usize, 2> {
         self.endpoints_from(None)
     }
 
     /// Like [`Self::endpoints`], but prefers those of `region`.
-    fn endpoints_from(&self, region: Option<&str>) -> SmallVec<[usize; 2]> {
+    fn endpoints_from(&self, region: Option<&str>) -> SmallVec<usize, 2> {
         let now = self.clock.monotonic_ms();
-        let mut places: SmallVec<[usize; 2]> = (0..self.spec.endpoints.len()).collect();
+        let mut places: SmallVec<usize, 2> = (0..self.spec.endpoints.len()).collect();
         places.sort_by_cached_key(|&place| {
             let own = self.spec.endpoints[place].region.as_ref();
             let is_down = self.down_until[place].load(Ordering::Relaxed) > now;

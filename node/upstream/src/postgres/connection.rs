@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use holdfast_postgres::{ConnectOptions, Connection, Connector};
-use rustls::{crypto::ring::default_provider, sign::CertifiedKey};
+use rustls::sign::CertifiedKey;
 use tokio_postgres::{CancelToken, Client};
 
 use super::{PostgresSpec, failure::CallError};
@@ -46,7 +46,7 @@ impl Dialer {
             let identity = CertifiedKey::from_der(
                 identity.chain().to_vec(),
                 identity.key(),
-                &default_provider(),
+                &holdfast_proto::tls::crypto_provider(),
             )?;
             options.tls.identity = Some(Arc::new(identity));
         }

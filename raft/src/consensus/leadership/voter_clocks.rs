@@ -27,7 +27,7 @@ pub(super) const MISSED_MS_MIN: Millis = 250;
 
 /// The known clocks of a group's voters, at one instant.
 pub(super) struct VoterClocks {
-    known: SmallVec<[(u64, ClockReading); 8]>,
+    known: SmallVec<(u64, ClockReading), 8>,
     pub(super) bounds: TimeBounds,
 }
 
@@ -45,7 +45,7 @@ impl VoterClocks {
         clock_of: impl Fn(u64) -> Option<ClockReading>,
     ) -> Option<Self> {
         let voters = quorum.voters().into_iter();
-        let known: SmallVec<[(u64, ClockReading); 8]> = voters
+        let known: SmallVec<(u64, ClockReading), 8> = voters
             .filter_map(|voter| Some((voter, clock_of(voter)?)))
             .collect();
         let wall_of = |voter: u64| {
@@ -67,7 +67,7 @@ impl VoterClocks {
     /// stretch TTLs if it is the wrong clock, and end later ones early when a voter returns.
     pub(super) fn resume_at(&self, last_stamp: Millis) -> Millis {
         let readings = || self.known.iter().map(|(_, reading)| reading);
-        let mut estimates: SmallVec<[Millis; 8]> = readings()
+        let mut estimates: SmallVec<Millis, 8> = readings()
             .map(|reading| reading.estimate)
             .filter(|&estimate| is_plausible(estimate, last_stamp))
             .collect();

@@ -26,7 +26,7 @@ pub(crate) struct CommandBatch(Arc<SizedCommands>);
 struct SizedCommands {
     commands: Vec<Command>,
     /// The encoded length of each command, and their sum.
-    lengths: SmallVec<[usize; 4]>,
+    lengths: SmallVec<usize, 4>,
     bytes: usize,
 }
 
@@ -71,7 +71,7 @@ impl CommandBatch {
 
 impl From<Vec<Command>> for CommandBatch {
     fn from(commands: Vec<Command>) -> Self {
-        let lengths: SmallVec<_> = commands.iter().map(Command::encoded_len).collect();
+        let lengths: SmallVec<_, _> = commands.iter().map(Command::encoded_len).collect();
         Self(Arc::new(SizedCommands {
             commands,
             bytes: lengths.iter().sum(),

@@ -98,7 +98,8 @@ pub fn encode<M: Message>(record: &M) -> Bytes {
 
 /// Like `encode`, but does not allocate for a short record.
 pub(crate) fn encode_short<M: Message>(record: &M) -> Record {
-    let mut bytes = ShortBytes::from_elem(FORMAT, 1 + record.encoded_len());
+    let mut bytes = ShortBytes::new();
+    bytes.resize(1 + record.encoded_len(), FORMAT);
     record.encode_raw(&mut &mut bytes[1..]);
     Record::Short(bytes)
 }

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use triomphe::ThinArc;
 
 /// Inline capacity for a request ID, an outcome, or a typical short key.
-pub(crate) type ShortBytes = SmallVec<[u8; 32]>;
+pub(crate) type ShortBytes = SmallVec<u8, 32>;
 
 /// A copy of a key. A slice would keep the whole log entry alive.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -30,7 +30,7 @@ pub(crate) enum Record {
 
 impl From<&[u8]> for RowKey {
     fn from(key: &[u8]) -> Self {
-        Self(ShortBytes::from_slice(key))
+        Self(ShortBytes::from(key))
     }
 }
 

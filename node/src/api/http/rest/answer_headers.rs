@@ -48,7 +48,7 @@ pub(super) fn add_headers(
 ) {
     let mut text = String::with_capacity(HEADER_TEXT_BYTES);
     // Where each value ends in `text`.
-    let mut ends = SmallVec::<[(HeaderName, usize); 5]>::new();
+    let mut ends = SmallVec::<(HeaderName, usize), 5>::new();
     URL_SAFE_NO_PAD.encode_string(token, &mut text);
     ends.push((TOKEN, text.len()));
     write_cache_status(&mut text, answer, provenance);

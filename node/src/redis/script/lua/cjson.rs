@@ -249,7 +249,8 @@ impl Decoder<'_> {
 
     /// Decodes one `\uXXXX` escape, or a surrogate pair of two.
     fn unicode_escape(&self) -> Option<char> {
-        let units = self.text[self.at..].chunks_exact(6).map_while(|escape| {
+        let (escapes, _) = self.text[self.at..].as_chunks::<6>();
+        let units = escapes.iter().map_while(|escape| {
             let digits = escape.strip_prefix(b"\\u")?;
             digits.iter().try_fold(0, |unit: u16, digit| {
                 Some(unit * 16 + char::from(*digit).to_digit(16)? as u16)

@@ -34,12 +34,12 @@ pub fn overrides_method(headers: &HeaderMap) -> bool {
 
 /// Keeps the end-to-end fields (RFC 9110 §7.6.1) that `keeps` accepts. The lines of one field stay in order.
 pub(super) fn end_to_end(mut headers: HeaderMap, keeps: impl Fn(&HeaderName) -> bool) -> HeaderMap {
-    let listed: SmallVec<[&[u8]; 2]> = members(&headers, header::CONNECTION).collect();
+    let listed: SmallVec<&[u8], 2> = members(&headers, header::CONNECTION).collect();
     let is_dropped = |name: &&HeaderName| {
         let is_listed = |member: &&[u8]| member.eq_ignore_ascii_case(name.as_ref());
         is_hop_by_hop(name.as_str()) || !keeps(name) || listed.iter().any(is_listed)
     };
-    let dropped: SmallVec<[HeaderName; 8]> = headers.keys().filter(is_dropped).cloned().collect();
+    let dropped: SmallVec<HeaderName, 8> = headers.keys().filter(is_dropped).cloned().collect();
     drop(listed);
     for name in dropped {
         headers.remove(name);

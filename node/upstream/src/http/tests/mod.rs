@@ -223,7 +223,7 @@ async fn fetch_by_tls(host: &str, tls: Tls, is_mutual: bool) -> Result<Value, Fe
 
 fn server_config(is_mutual: bool) -> std::io::Result<rustls::ServerConfig> {
     let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(CERTIFICATE_KEY));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_proto::tls::crypto_provider());
     let clients =
         WebPkiClientVerifier::builder_with_provider(Arc::new(own_root()), provider.clone())
             .build()

@@ -26,7 +26,7 @@ use crate::state::{
 };
 
 /// The keys of a transaction in the order of their first use, with their entries before it.
-type LoadedKeys = SmallVec<[(Key, Option<ExistingEntry>); 1]>;
+type LoadedKeys = SmallVec<(Key, Option<ExistingEntry>), 1>;
 
 impl ApplyBatch<'_> {
     /// Applies a transaction. Returns its outcome, and a smaller one if that is too large to retain.
@@ -177,7 +177,7 @@ impl ApplyBatch<'_> {
     /// Writes the overlay's changes, if it has any, at the next revision.
     fn commit(&mut self, overlay: &mut Overlay, loaded: &LoadedKeys) -> Result<(), ApplyError> {
         let revision = self.applied.revision + 1;
-        let mut changes = SmallVec::<[KeyChange; 1]>::new();
+        let mut changes = SmallVec::<KeyChange, 1>::new();
         for (key, old) in loaded {
             let Some(KeyWrite {
                 cause,

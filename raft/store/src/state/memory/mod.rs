@@ -439,7 +439,7 @@ impl Memory {
                 .filter(|sum| *sum <= self.bytes_max())
         };
         self.bytes
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, within)
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, within)
             .is_ok()
     }
 

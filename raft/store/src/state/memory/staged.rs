@@ -67,7 +67,7 @@ impl Memory {
 
     /// Prefetches the entries of keys that will then be looked up one by one.
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        let probes: SmallVec<[_; 16]> = keys.map(|key| self.probe(key)).collect();
+        let probes: SmallVec<_, 16> = keys.map(|key| self.probe(key)).collect();
         Self::prefetch_probed(probes.iter().map(|probe| (self, probe)));
     }
 

@@ -217,7 +217,7 @@ impl Table {
         kind: QueueKind,
         token_of: impl Fn(&[u8]) -> KeyToken,
     ) -> impl Iterator<Item = OccupiedSlot> {
-        let found: SmallVec<[OccupiedSlot; 1]> = self
+        let found: SmallVec<OccupiedSlot, 1> = self
             .places
             .load()
             .probe(token)

@@ -521,11 +521,11 @@ fn stress_fill(memory: &Memory, versions: &Versions) {
     let mut filled = 0;
     while !versions.done.load(Ordering::SeqCst) {
         let mut fetched = Vec::new();
-        for n in 0..STRESS_KEYS {
+        for (n, stored) in versions.store.iter().enumerate() {
             let Lookup::Unknown(ticket) = memory.peek(&key(n)) else {
                 continue;
             };
-            let version = versions.store[n].load(Ordering::SeqCst);
+            let version = stored.load(Ordering::SeqCst);
             if is_alive(version) {
                 fetched.push((ticket, entry(&key(n), version, 10)));
             }

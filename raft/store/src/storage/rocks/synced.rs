@@ -260,7 +260,8 @@ fn decode(slot: &[u8]) -> Option<Slot> {
     }
     let index = |number: u64| (number != NONE).then_some(number);
     let number = |at: &[u8]| Some(u64::from_le_bytes(*at.first_chunk()?));
-    let shards = whole[HEAD_BYTES..].chunks_exact(SHARD_BYTES).map(|shard| {
+    let (shards, _) = whole[HEAD_BYTES..].as_chunks::<SHARD_BYTES>();
+    let shards = shards.iter().map(|shard| {
         let vote = shard[29..].get(..usize::from(shard[28]))?;
         let mark = SyncedMark {
             sequence: number(&shard[4..])?,

@@ -87,7 +87,7 @@ impl Fixture {
         roots.add(CertificateDer::from_pem_slice(
             self.files.ca.pem().as_bytes(),
         )?)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(holdfast_proto::tls::crypto_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots);

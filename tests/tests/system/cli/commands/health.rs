@@ -155,7 +155,7 @@ async fn explicit_tls_options_keep_verification() -> anyhow::Result<()> {
 async fn unverified_server_receives_no_token() -> anyhow::Result<()> {
     let files = tempfile::tempdir()?;
     let identity = Authority::new("private")?.issue(files.path(), "node", &["node.test"])?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_proto::tls::crypto_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

@@ -91,7 +91,7 @@ async fn tls_needs_close_notify_unless_the_body_proves_itself_complete() {
     let directory = tempfile::tempdir().unwrap();
     let own = self_signed(directory.path(), "127.0.0.1");
     let chain = vec![CertificateDer::from_pem_file(&own.cert).unwrap()];
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_proto::tls::crypto_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
