@@ -34,6 +34,7 @@ pub(crate) const ALL: &[Registration] = &[
 /// start from [`Plan::calm`] and inject their own faults.
 ///
 /// [`Plan::calm`]: crate::world::Plan::calm
+#[expect(clippy::single_range_in_vec_init, reason = "a set may have gaps")]
 pub(crate) const SOLO: &[SoloWorkload] = &[
     SoloWorkload {
         registration: Registration::of::<pressure::Pressure>(),
