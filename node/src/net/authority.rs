@@ -85,6 +85,14 @@ impl Scanner {
         }
     }
 
+    /// Returns all bytes so far while they may still become the HTTP/2 preface, and otherwise none.
+    pub(super) fn partial_preface(&self) -> &'static [u8] {
+        match self.frame {
+            FrameState::Preface(read) => &PREFACE[..read],
+            _ => &[],
+        }
+    }
+
     /// Scans the connection's next bytes, which may start and end anywhere.
     pub(super) fn scan(&mut self, bytes: &mut [u8]) {
         let mut at = 0;
