@@ -8,7 +8,8 @@ const { url } = require("./server.cjs");
 
 function keyvTest(name, body) {
   test(name, async (t) => {
-    const keyv = new Keyv(new KeyvRedis(url));
+    // Without a namespace, it would list and clear the other suites' keys.
+    const keyv = new Keyv(new KeyvRedis(url), { namespace: "keyv" });
     const errors = [];
     keyv.on("error", (error) => errors.push(error));
     t.after(() => keyv.disconnect());
