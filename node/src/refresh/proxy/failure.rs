@@ -9,6 +9,7 @@ use super::{
     call::Purpose,
     exchange::Exchange,
     fill::Call,
+    plan::usual_wait,
     table::{Outcome, Received, Sharing},
 };
 use crate::{
@@ -96,7 +97,12 @@ impl<'a> Call<'a> {
         let is_late = self.claim.call.progress().is_silent;
         let slow = &self.calls.state().slow;
         if fault.is_none() && (is_late || !slow.is_empty()) {
-            slow.set(&self.claim.key, is_late.then_some(&[]));
+            // One late response after a quick one may only mark the end of a hang.
+            let timeout = self.rules.http.fetch_timeout();
+            let was_quick = self
+                .live()
+                .is_some_and(|stored| usual_wait(&stored.view) < timeout);
+            slow.set(&self.claim.key, (is_late && !was_quick).then_some(&[]));
         }
         if is_late && fault.is_none() && self.stored.is_some() {
             self.queue

@@ -72,7 +72,7 @@ pub(crate) struct ProxyState {
     calls: CallTable,
     /// For each key whose last call failed: its request, and the error response if all callers may have it.
     errors: RecentKeys,
-    /// The keys whose last response came after `fetch_timeout`.
+    /// The keys whose last response came after `fetch_timeout`, unless the one before it was quick.
     slow: RecentKeys,
     /// The keys whose last response was exclusive, and differed from the one before. Waiting for another reader's
     /// call would only double their latency.

@@ -437,7 +437,7 @@ fn must_wait(read: &ProxyRead, rules: &KeyRules<'_>, stored: &Stored, now: Milli
 
 /// Predicts how long a working origin needs, from the call that has stored the entry. An `Age` header or a
 /// later change of the entry can only lengthen the prediction.
-fn usual_wait(view: &View) -> Duration {
+pub(super) fn usual_wait(view: &View) -> Duration {
     let took = view.changed_at().saturating_sub(view.timeline().fetched_at);
     Duration::from_millis(took.saturating_mul(2)).saturating_add(LATENCY_MARGIN)
 }
