@@ -51,7 +51,7 @@ impl Suite {
             let name = solo.registration.name;
             let workload = Some(name.to_owned());
             let suite = Self { workload, ..*self };
-            let seeds = solo.fixed_seeds.iter().cloned().flatten();
+            let seeds = solo.fixed_seeds.clone();
             let mut totals = suite.run_all(suite.cases(seeds), run_child, go_on);
             totals.count_scenarios_of(&first);
             if !totals.conclude(Coverage::Reach) {

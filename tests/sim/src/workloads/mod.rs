@@ -34,22 +34,20 @@ pub(crate) const ALL: &[Registration] = &[
 /// start from [`Plan::calm`] and inject their own faults.
 ///
 /// [`Plan::calm`]: crate::world::Plan::calm
-#[expect(clippy::single_range_in_vec_init, reason = "a set may have gaps")]
 pub(crate) const SOLO: &[SoloWorkload] = &[
     SoloWorkload {
         registration: Registration::of::<pressure::Pressure>(),
-        fixed_seeds: &[0..=7],
+        fixed_seeds: 0..=7,
         search_percent: 12,
     },
     SoloWorkload {
         registration: Registration::of::<proxy::Proxy<false>>(),
-        // Seed 4 loses the leader while it relays a changing body. That cuts the body, as the manual says.
-        fixed_seeds: &[0..=3, 5..=12],
+        fixed_seeds: 0..=12,
         search_percent: 12,
     },
     SoloWorkload {
         registration: Registration::of::<proxy::Proxy<true>>(),
-        fixed_seeds: &[0..=39],
+        fixed_seeds: 0..=39,
         search_percent: 2,
     },
 ];
@@ -69,7 +67,7 @@ fn solos() -> impl Iterator<Item = &'static Registration> {
 pub(crate) struct SoloWorkload {
     pub(crate) registration: Registration,
     /// Its seeds in the fixed set.
-    pub(crate) fixed_seeds: &'static [std::ops::RangeInclusive<u64>],
+    pub(crate) fixed_seeds: std::ops::RangeInclusive<u64>,
     /// Its share of the time of a search.
     pub(crate) search_percent: u32,
 }
