@@ -52,6 +52,8 @@ class GuideCluster(Cluster):
         return first
 
     def restart(self):
+        # A scan commits the pending fills, which a stop of all nodes at once may lose.
+        self.run_cli("scan", "api/", "--keys-only").check_returncode()
         self.servers = restart(self.servers, self.stack)
         self.wait_until_ready()
 
