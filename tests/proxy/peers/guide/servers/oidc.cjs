@@ -60,4 +60,11 @@ async function verify(url, jwksUrl, ...tokens) {
 }
 
 const [program, ...rest] = process.argv.slice(2);
-({ serve, discover, token, verify })[program](...rest)?.then((result) => console.log(JSON.stringify(result)));
+({ serve, discover, token, verify })[program](...rest)?.then(
+  (result) => console.log(JSON.stringify(result)),
+  (error) => {
+    // Node.js prints a response without its status.
+    console.error(error.cause?.status);
+    throw error;
+  },
+);
