@@ -45,6 +45,7 @@ PUBLIC, ALL = ("`fallback: public`", proxy(fallback="public")), ("`fallback: all
 CASES = {
     "revalidate": Case((200, {"Cache-Control": "no-cache"}, b"{}"), *PUBLIC),
     "status": Case((404, {}, b"{}"), *PUBLIC),
+    "tags": Case((200, FRESH | {"Cache-Tag": ",".join(map(str, range(65)))}, b"{}"), *PUBLIC),
     "no_store": Case((200, {"Cache-Control": "no-store"}, b"{}"), *ALL),
     "private": Case((200, {"Cache-Control": "private"}, b"{}"), *ALL),
     "cookie": Case((200, {"Set-Cookie": "session=1"}, b"{}"), *ALL),

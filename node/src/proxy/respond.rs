@@ -26,7 +26,7 @@ use crate::{
         proxy::{ProxyOutcome, Unprotected},
         usage::ReadState,
     },
-    upstream::http::reverse::{BodyStream, StoredResponse, is_answer},
+    upstream::http::reverse::{BodyStream, StoredResponse, is_answer, is_challenge},
 };
 
 pub(super) struct Responder<'a> {
@@ -99,14 +99,13 @@ impl Responder<'_> {
                 is_passed
             }
         };
-        operation.ended(
-            Code::Ok,
-            if is_passed {
-                ""
-            } else {
-                v1::State::Fresh.as_str_name()
-            },
-        );
+        if is_challenge(response.status, &response.headers) {
+            operation.ended(Code::InvalidArgument, "");
+        } else if is_passed {
+            operation.ended(Code::Ok, "");
+        } else {
+            operation.ended(Code::Ok, v1::State::Fresh.as_str_name());
+        }
         if relayed.is_complete
             && request.head.headers.contains_key(RANGE)
             && let Some(stream) = relayed.stream.take()
@@ -183,6 +182,9 @@ impl Responder<'_> {
         let has_missed =
             provenance == Provenance::Upstream(ForwardReason::Miss, FetchStatus::Succeeded);
         match cause {
+            _ if self.request.loses_challenge(response) => self
+                .proxy
+                .count_protection(self.request, Some(Unprotected::Status)),
             _ if !is_answer(response.status) => {}
             None if has_missed => self.proxy.count_miss(self.request),
             _ => self.proxy.count_protection(self.request, cause),

@@ -65,7 +65,7 @@ fn is_applied(
         http.is_some_and(|http| http.credentials.includes(&HOST, &host))
     };
     match cause {
-        Revalidate | Status => proxy.fallback != Fallback::None,
+        Revalidate | Status | Tags => proxy.fallback != Fallback::None,
         NoStore | Private | Cookie => proxy.fallback == Fallback::All,
         Credential => proxy.is_per_caller,
         NewCredential => proxy.replaces_credentials,

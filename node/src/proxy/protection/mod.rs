@@ -3,7 +3,7 @@
 mod links;
 mod misses;
 
-use holdfast_proto::{Key, peer::ProxyExample, timeline::Millis, v1};
+use holdfast_proto::{Key, limits::TAGS_MAX, peer::ProxyExample, timeline::Millis, v1};
 use http::{Method, header::COOKIE};
 
 use self::misses::MissedRead;
@@ -15,7 +15,7 @@ use crate::{
     telemetry::metrics::proxy::Unprotected,
     upstream::http::{
         freshness::forbids_stale,
-        reverse::{CallerCredentials, Fallback, Restriction, StoredResponse},
+        reverse::{CallerCredentials, Fallback, Restriction, StoredResponse, fields, is_challenge},
     },
 };
 
@@ -103,9 +103,15 @@ impl ProxiedRequest {
         let policy = self.rules.policy_set().of(&self.access.key)?;
         let honours_origin = policy.origin == OriginHeaders::Honour;
         let restriction = Restriction::of(&response.headers, honours_origin, self.is_private());
+        let tags_max = TAGS_MAX.saturating_sub(policy.tags.len());
         Some(match restriction {
             _ if disposition == Disposition::TooLarge => Unprotected::TooLarge,
             _ if disposition == Disposition::Streamed => Unprotected::Streamed,
+            None if self.settings().fallback == Fallback::None
+                && !fields::tags_fit(&response.headers, tags_max) =>
+            {
+                Unprotected::Tags
+            }
             None if response.status.is_success() && disposition != Disposition::Copied => {
                 Unprotected::Other
             }
@@ -117,6 +123,13 @@ impl ProxiedRequest {
             Some(Restriction::Private) => Unprotected::Private,
             Some(Restriction::Cookie) => Unprotected::Cookie,
         })
+    }
+
+    /// Returns whether a response is a challenge that only `fallback` would keep.
+    pub(super) fn loses_challenge(&self, response: &StoredResponse) -> bool {
+        is_challenge(response.status, &response.headers)
+            && self.settings().fallback == Fallback::None
+            && self.http().is_anonymous(self.caller.as_ref())
     }
 
     /// Returns why a write is unprotected, if it looks like a read.

@@ -81,6 +81,11 @@ impl<'a> Call<'a> {
         let outcome = match (result, &fault) {
             (_, Some(fault)) => CallOutcome::Failed(fault),
             _ if failure.is_some() => CallOutcome::CallersError,
+            (Ok(exchange), _)
+                if exchange.failure.status == 401 && exchange.verdict == Verdict::Copy =>
+            {
+                CallOutcome::CallersError
+            }
             (Ok(exchange), _) if exchange.is_confirmation => CallOutcome::Unchanged,
             (Ok(exchange), _) if matches!(exchange.failure.status, 404 | 410) => {
                 CallOutcome::Failed(&exchange.failure)

@@ -207,6 +207,7 @@ impl<'a> Call<'a> {
             },
             withdraw_on: &proxy.withdraw_on,
             is_private_cache: request.is_private(),
+            is_anonymous: self.rules.http.is_anonymous(request.caller.as_ref()),
             is_narrowed: self.is_narrowed(),
             is_item_range: request.headers.contains_key(RANGE),
             is_graphql: proxy.graphql.matches_path(&request.target)

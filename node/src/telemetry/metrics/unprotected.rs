@@ -37,7 +37,10 @@ causes! {
         "The origin sends s-maxage, must-revalidate, no-cache or a short stale-if-error.",
         "Set `fallback: public` on the proxy.";
     Status: "status", "fallback:public",
-        "The status is 404, 410 or a temporary redirect.",
+        "The status is 404, 410, a temporary redirect, or a 401 that asks for a credential.",
+        "Set `fallback: public` on the proxy.";
+    Tags: "tags", "fallback:public",
+        "The response has over 64 tags in Surrogate-Key and Cache-Tag, or one of over 256 bytes.",
         "Set `fallback: public` on the proxy.";
     NoStore: "no_store", "fallback:all",
         "The origin sends no-store.",

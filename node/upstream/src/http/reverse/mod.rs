@@ -42,7 +42,8 @@ pub use self::{
     origin_body::{BodyStream, OriginBody, READ_AHEAD_BYTES},
     variants::{KnownVaries, selection_for},
     verdict::{
-        Fallback, Previous, Restriction, StoreRules, Verdict, is_answer, judged_status, withdraws,
+        Fallback, Previous, Restriction, StoreRules, Verdict, is_answer, is_challenge,
+        judged_status, withdraws,
     },
 };
 pub use super::upload::Upload;
@@ -59,6 +60,16 @@ pub enum Identity {
 }
 
 impl Http {
+    /// Returns whether a request names no user to the origin. A cookie or other state does not count.
+    pub fn is_anonymous(&self, caller: Option<&CallerCredentials>) -> bool {
+        let credentials = &self.credentials;
+        self.auth.is_none()
+            && !credentials
+                .headers
+                .contains_key(http::header::AUTHORIZATION)
+            && caller.is_none_or(|caller| !credentials.are_replaced_by(caller, |_| false))
+    }
+
     /// Builds a GET of `target` below the base URL at `place`, and returns that URL with it.
     fn request_below(
         &self,
