@@ -48,7 +48,7 @@ use self::{
     ahead::CallerRefreshes,
     caller::RequestCredentials,
     pass::PassTerms,
-    protection::{LinkSampler, MissHistory},
+    protection::{BodyHash, LinkSampler, MissHistory, PostHistory},
     respond::not_cached,
     treatment::{RequestParts, Treatment, treatment},
 };
@@ -97,6 +97,7 @@ pub(crate) struct Proxy {
     retrying: Semaphore,
     counters: ProxyCounters,
     misses: MissHistory,
+    posts: PostHistory,
     links: LinkSampler,
 }
 
@@ -112,6 +113,8 @@ struct ProxiedRequest {
     /// The plain target with digests in place of the values that may be secrets, if it has any.
     hidden: Option<String>,
     body: PostBody,
+    /// Set if a POST's body streams to the origin, and so is not in `body`.
+    streamed_body: Option<BodyHash>,
     access: UrlAccess,
     /// Whether credentials other than Holdfast's have yet to be sorted.
     has_credentials: bool,
@@ -167,6 +170,7 @@ impl Proxy {
             refreshes: CallerRefreshes::default(),
             varies: KnownVaries::default(),
             misses: MissHistory::default(),
+            posts: PostHistory::default(),
             links: LinkSampler::default(),
             retrying: Semaphore::new(invalidation::RETRYING_MAX),
         };
@@ -188,7 +192,7 @@ impl Proxy {
                 return Ok(not_cached());
             }
             Treatment::Pass(cause) => cause,
-            _ => request.exposure_of_write(),
+            _ => request.exposure_of_method(),
         };
         let operation = request.operation(upload)?;
         let passed = self
@@ -200,7 +204,8 @@ impl Proxy {
                 .map_or_else(|failure| failure.error.code(), |_| Code::Ok),
             "",
         );
-        let proxied = passed?;
+        let mut proxied = passed?;
+        self.watch_post(request, &mut proxied.response);
         let status = proxied.response.status();
         // A signature covers the proxy's host, so the origin usually rejects it.
         let is_missigned = cause == Some(Unprotected::Signed)
@@ -298,7 +303,7 @@ impl Proxy {
             let key = settings.url_key(http, &target);
             // A stranger must not put URLs or advice before the operator.
             if key::check_target(&target).is_ok() && admission.may_read(&key) {
-                self.count_refused(settings, &target, &key);
+                self.count_refused(&key);
             }
             return Err(writes_not_allowed(
                 "Allowed methods: GET, HEAD. If this POST changes nothing, add its path to the proxy's `post_reads` or `graphql`.",
@@ -331,6 +336,7 @@ impl Proxy {
             plain,
             hidden,
             body: PostBody::default(),
+            streamed_body: None,
             account: OnceLock::new(),
             access,
             has_credentials,

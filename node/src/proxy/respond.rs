@@ -186,7 +186,7 @@ impl Responder<'_> {
                 .proxy
                 .count_protection(self.request, Some(Unprotected::Status)),
             _ if !is_answer(response.status) => {}
-            None if has_missed => self.proxy.count_miss(self.request),
+            None if has_missed => self.proxy.count_miss(self.request, response),
             _ => self.proxy.count_protection(self.request, cause),
         }
         self.proxy.sample_links(self.request, response);

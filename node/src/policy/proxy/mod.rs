@@ -22,7 +22,7 @@ use http::{HeaderName, StatusCode, header::COOKIE};
 
 pub(crate) use self::{
     fingerprints::FingerprintSet,
-    patterns::{NameSet, Patterns},
+    patterns::{BARE_NUMBER, NameSet, Patterns, is_bare_number},
     reads::*,
 };
 use super::{

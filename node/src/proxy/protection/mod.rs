@@ -2,15 +2,20 @@
 
 mod links;
 mod misses;
+mod posts;
 
 use holdfast_proto::{Key, limits::TAGS_MAX, peer::ProxyExample, timeline::Millis, v1};
-use http::{Method, header::COOKIE};
+use http::header::COOKIE;
 
 use self::misses::MissedRead;
-pub(super) use self::{links::LinkSampler, misses::MissHistory};
+pub(super) use self::{
+    links::LinkSampler,
+    misses::MissHistory,
+    posts::{BodyHash, PostHistory},
+};
 use super::{ProxiedRequest, Proxy};
 use crate::{
-    policy::{OriginHeaders, proxy::ProxySettings},
+    policy::OriginHeaders,
     refresh::Disposition,
     telemetry::metrics::proxy::Unprotected,
     upstream::http::{
@@ -21,23 +26,6 @@ use crate::{
 
 /// A response that is served stale for less than this counts as unprotected.
 const WINDOW_MIN_MS: Millis = 600_000;
-/// The last words of paths at which a POST is usually a read.
-const READ_ENDPOINTS: [&str; 14] = [
-    "_count",
-    "_mget",
-    "_msearch",
-    "_search",
-    "batchGet",
-    "embeddings",
-    "facet-search",
-    "fetch",
-    "git-upload-pack",
-    "multi-search",
-    "query",
-    "query_range",
-    "runQuery",
-    "search",
-];
 
 impl Proxy {
     /// Records whether a read is protected from an outage.
@@ -47,10 +35,11 @@ impl Proxy {
     }
 
     /// Records a read that found nothing stored.
-    pub(super) fn count_miss(&self, request: &ProxiedRequest) {
+    pub(super) fn count_miss(&self, request: &ProxiedRequest, response: &StoredResponse) {
         let (cause, names) = self.misses.diagnose(&MissedRead {
             target: request.plain_target(),
             body: &request.body,
+            response: Some(response),
             account: request.account(),
             varies_by_all: request.settings().varies_by_all,
             fingerprints: request.caller.as_ref().map(CallerCredentials::fingerprints),
@@ -62,10 +51,9 @@ impl Proxy {
     }
 
     /// Records a POST that was refused at a path which the proxy does not list.
-    pub(super) fn count_refused(&self, settings: &ProxySettings, target: &str, key: &Key) {
-        let cause = unlisted_read(settings, target).unwrap_or(Unprotected::Refused);
+    pub(super) fn count_refused(&self, key: &Key) {
         self.counters
-            .count_protection(Some(cause), || ProxyExample {
+            .count_protection(Some(Unprotected::Refused), || ProxyExample {
                 key: key.as_bytes().clone(),
                 ..Default::default()
             });
@@ -132,9 +120,10 @@ impl ProxiedRequest {
             && self.http().is_anonymous(self.caller.as_ref())
     }
 
-    /// Returns why a write is unprotected, if it looks like a read.
-    pub(super) fn exposure_of_write(&self) -> Option<Unprotected> {
-        unlisted_read(self.settings(), &self.target).filter(|_| self.head.method == Method::POST)
+    /// Returns why a request that is no GET, HEAD or listed POST is unprotected, if its method makes it a read.
+    pub(super) fn exposure_of_method(&self) -> Option<Unprotected> {
+        let is_bypassed = self.settings().bypass.matches_path(&self.target);
+        (!self.changes_origin() && !is_bypassed).then_some(Unprotected::Method)
     }
 
     fn example(&self, names: Vec<String>) -> ProxyExample {
@@ -149,17 +138,5 @@ impl ProxiedRequest {
     fn has_short_window(&self) -> bool {
         let policy = self.rules.policy(&self.access.key);
         policy.is_some_and(|policy| policy.stale_if_error.as_millis() < WINDOW_MIN_MS)
-    }
-}
-
-/// Returns the cause for a POST whose path suggests a read, unless a setting lists that path.
-fn unlisted_read(settings: &ProxySettings, target: &str) -> Option<Unprotected> {
-    let path = target.split('?').next()?.trim_end_matches('/');
-    match path.rsplit(['/', ':']).next()? {
-        _ if settings.may_read_by_post(target) || settings.bypass.matches_path(target) => None,
-        "graphql" | "graphql.json" => Some(Unprotected::Post),
-        word => READ_ENDPOINTS
-            .contains(&word)
-            .then_some(Unprotected::PostRead),
     }
 }

@@ -29,7 +29,7 @@ use url::Url;
 pub(super) use self::credentials::ConfiguredCredentials;
 pub use self::{
     body_links::may_be_text,
-    body_report::BodyReport,
+    body_report::{BodyReport, decode_small},
     call::{CallKind, OriginCall, OriginResponse},
     caller::CallerCredentials,
     credentials::{identifies_caller, split_query},
