@@ -19,7 +19,7 @@ def protected(headers):
 
 
 def keys(node):
-    return json.loads(call(node.client_port, "/v1/keys?prefix=api/").body)["entries"]
+    return json.loads(call(node.client_port, "/v1/kv?prefix=api/&keys_only=true").body)["entries"]
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,7 @@ pub use self::{
         judged_status, withdraws,
     },
 };
-pub use super::upload::Upload;
+pub use super::upload::{CallerState, Upload};
 use super::{Http, refused, request::OriginRequest};
 pub use crate::bodies::BodyPermit;
 use crate::{FetchFailed, template::Refused};
