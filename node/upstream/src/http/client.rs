@@ -51,7 +51,7 @@ pub(super) struct Client {
     dialer: Dialer,
     pool: Pool,
     pub(super) budget: BodyBudget,
-    clock: Clock,
+    pub(super) clock: Clock,
 }
 
 /// A response whose body is unread, and the connection that carries it.
