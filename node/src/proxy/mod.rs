@@ -89,8 +89,6 @@ pub(crate) struct Proxy {
     name: Arc<str>,
     cache: Arc<Cache>,
     node: UsageSources,
-    /// One permit for each byte that streamed responses may buffer, shared by the node's proxies.
-    streams: Arc<Semaphore>,
     refreshes: CallerRefreshes,
     varies: KnownVaries,
     /// One permit for each write whose invalidation is being retried.
@@ -159,14 +157,11 @@ impl Proxy {
     ) -> Vec<Arc<Self>> {
         let remover = invalidation::url_remover(cache, &node.refresher);
         node.refresher.origin_calls().on_withdrawal(remover);
-        let bytes = node.replicas.memory_budget().responses;
-        let streams = Arc::new(Semaphore::new(bytes.max(relay::CHUNK_BYTES_MAX)));
         let proxy = |name: Arc<str>| Self {
             counters: node.operations.metrics().proxy(&name),
             name,
             cache: cache.clone(),
             node: node.clone(),
-            streams: streams.clone(),
             refreshes: CallerRefreshes::default(),
             varies: KnownVaries::default(),
             misses: MissHistory::default(),

@@ -227,7 +227,7 @@ impl Responder<'_> {
             Some(stream) => {
                 let mut streamed = Response::new(Body::empty());
                 if head.method != Method::HEAD {
-                    *streamed.body_mut() = self.proxy.streamed(stream, operation.clone());
+                    *streamed.body_mut() = relay::streamed(stream, operation.clone());
                 }
                 *streamed.status_mut() = response.status;
                 *streamed.headers_mut() = response.headers;

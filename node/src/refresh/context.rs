@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use crate::{
     policy::rules::{CurrentRules, Rules},
+    request::Operations,
     telemetry::metrics::Metrics,
 };
 
@@ -15,6 +16,7 @@ pub(crate) struct NodeContext {
     pub(super) replicas: Arc<Replicas>,
     pub(super) rules: CurrentRules,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) operations: Arc<Operations>,
     pub(super) clock: Clock,
     pub(super) tasks: Tasks,
     /// Signals a reload of the rules.

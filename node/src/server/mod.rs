@@ -244,10 +244,12 @@ impl Node {
             .with_history(SourceHistory::new(&replicas))
             .with_counters(&metrics)
             .current();
+        let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),
             metrics.clone(),
+            operations.clone(),
             clock.clone(),
         );
         let settings = cache::Settings {
@@ -261,7 +263,6 @@ impl Node {
             metrics.clone(),
         );
 
-        let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
         let readiness = Readiness::new(replicas.clone());
         let listeners = Listeners::new(&config.limits, &clock);
         let shown = Arc::new(AdminState {

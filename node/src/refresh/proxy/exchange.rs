@@ -96,7 +96,9 @@ impl Call<'_> {
         if is_event_stream && exchange.verdict != Verdict::Fail {
             exchange.verdict = Verdict::Withdraw;
             exchange.unread = Some((
-                BodyWriter::new(origin.body).buffer.clone(),
+                BodyWriter::new(origin.body, self.calls.node())
+                    .buffer
+                    .clone(),
                 Disposition::Streamed,
             ));
             return Ok(exchange);
@@ -115,7 +117,7 @@ impl Call<'_> {
             return Ok(exchange);
         }
         let has_length = origin.body.length().is_some();
-        let mut writer = BodyWriter::new(origin.body);
+        let mut writer = BodyWriter::new(origin.body, self.calls.node());
         self.read_body(&mut exchange, &mut writer, has_length, &deadline)
             .await
             .inspect_err(|failed| http.note_cut_body(origin.endpoint, *failed))?;

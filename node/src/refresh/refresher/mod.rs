@@ -35,6 +35,7 @@ use crate::{
         Policy,
         rules::{CurrentRules, Rules},
     },
+    request::Operations,
     telemetry::{metrics::Metrics, trace::Trace},
 };
 
@@ -66,6 +67,7 @@ impl Refresher {
         replicas: Arc<Replicas>,
         rules: CurrentRules,
         metrics: Arc<Metrics>,
+        operations: Arc<Operations>,
         clock: Clock,
     ) -> Arc<Self> {
         replicas.set_policy_hash(rules.load().hash());
@@ -77,6 +79,7 @@ impl Refresher {
             replicas,
             rules,
             metrics,
+            operations,
             clock,
             reloaded: watch::Sender::new(()),
             reconfigured: watch::Sender::new(()),

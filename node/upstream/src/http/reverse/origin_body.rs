@@ -15,6 +15,7 @@ use crate::{
         CompleteBody,
         client::{Client, is_unexpected_eof},
         connection::Connection,
+        stream::SMALL_READ_BYTES,
         upload::RunningUpload,
     },
 };
@@ -26,6 +27,13 @@ pub const READ_AHEAD_BYTES: usize = 64 << 10;
 /// a write. One that follows a pause, as an event does, is not delayed.
 const MERGED_BYTES: usize = 16 << 10;
 const MERGE_DELAY: Duration = Duration::from_millis(1);
+
+/// A relay's large reads take this much: hyper's largest buffer, once filling and once being sent.
+const LARGE_READS_BYTES: usize = 1 << 20;
+/// Large reads would save a shorter body little.
+const LARGE_READS_AFTER_BYTES: usize = 256 << 10;
+/// A relay releases its reservation if the origin pauses for this long, so that an idle stream holds none.
+const LARGE_READS_PAUSE: Duration = Duration::from_millis(250);
 
 /// The chunks of a body. An error breaks the body off, so that no caller takes a part for the whole.
 pub type BodyStream = BoxStream<'static, Result<Bytes, FetchFailed>>;
@@ -46,6 +54,21 @@ pub struct OriginBody {
     allows_abrupt_end: bool,
     /// The failure that follows `buffered`.
     failure: Option<FetchFailed>,
+}
+
+/// A body on its way to one reader.
+struct BodyRelay<R> {
+    origin: OriginBody,
+    reserve: Box<dyn Fn(usize) -> Option<R> + Send>,
+    /// Allows large reads.
+    reservation: Option<Arc<R>>,
+    sent_bytes: usize,
+}
+
+/// A chunk that keeps its relay's reservation until it has been sent.
+struct ReservedChunk<R> {
+    chunk: Bytes,
+    _reservation: Arc<R>,
 }
 
 impl OriginBody {
@@ -125,9 +148,19 @@ impl OriginBody {
         self.buffered = chunk.into();
     }
 
-    pub fn into_stream(self) -> BodyStream {
-        let next = async |mut body: Self| Ok(body.chunk().await?.map(|chunk| (chunk, body)));
-        stream::try_unfold(self, next).boxed()
+    /// Streams the body at its reader's pace. It is read in small parts, unless `reserve` grants the bytes for
+    /// large ones. It never waits for that, so no reader delays another.
+    pub fn into_stream<R: Send + Sync + 'static>(
+        self,
+        reserve: impl Fn(usize) -> Option<R> + Send + 'static,
+    ) -> BodyStream {
+        let relay = BodyRelay {
+            origin: self,
+            reserve: Box::new(reserve),
+            reservation: None,
+            sent_bytes: 0,
+        };
+        stream::try_unfold(relay, BodyRelay::next).boxed()
     }
 
     /// Buffers a small body, or the start of a large one. Cancelling this loses nothing.
@@ -180,6 +213,7 @@ impl OriginBody {
         let Some(connection) = self.connection.take_if(|_| has_ended) else {
             return;
         };
+        connection.set_small_reads(false);
         let Some(upload) = self.upload.take() else {
             return self.client.keep(connection);
         };
@@ -189,5 +223,49 @@ impl OriginBody {
                 client.keep(connection);
             }
         });
+    }
+}
+
+impl<R: Send + Sync + 'static> BodyRelay<R> {
+    async fn next(mut self) -> Result<Option<(Bytes, Self)>, FetchFailed> {
+        let Some(mut chunk) = self.receive().await? else {
+            return Ok(None);
+        };
+        self.sent_bytes = self.sent_bytes.saturating_add(chunk.len());
+        let fills_reads = chunk.len() > SMALL_READ_BYTES * 3 / 4;
+        if self.reservation.is_none() && fills_reads && self.sent_bytes > LARGE_READS_AFTER_BYTES {
+            self.reservation = (self.reserve)(LARGE_READS_BYTES).map(Arc::new);
+        }
+        if let Some(_reservation) = self.reservation.clone() {
+            chunk = Bytes::from_owner(ReservedChunk {
+                chunk,
+                _reservation,
+            });
+        }
+        Ok(Some((chunk, self)))
+    }
+
+    async fn receive(&mut self) -> Result<Option<Bytes>, FetchFailed> {
+        if self.reservation.is_some() {
+            self.set_small_reads(false);
+            if let Ok(chunk) = tokio::time::timeout(LARGE_READS_PAUSE, self.origin.chunk()).await {
+                return chunk;
+            }
+            self.reservation = None;
+        }
+        self.set_small_reads(true);
+        self.origin.chunk().await
+    }
+
+    fn set_small_reads(&self, are_small: bool) {
+        if let Some(connection) = &self.origin.connection {
+            connection.set_small_reads(are_small);
+        }
+    }
+}
+
+impl<R> AsRef<[u8]> for ReservedChunk<R> {
+    fn as_ref(&self) -> &[u8] {
+        &self.chunk
     }
 }
