@@ -66,7 +66,8 @@ CASES = {
 def test_setting_protects_the_response(clusters: Clusters, origin: Api, cause: str) -> None:
     case = CASES[cause]
     origin.routes["/graphql"] = origin.routes["/second"] = case.response
-    config = {"upstreams": {"api": {"http": {"url": origin.url}}}} | proxy(upstream="api", allow_writes=True)
+    unprotecting = proxy(upstream="api", allow_writes=True, fallback="none", per_caller=False)
+    config = {"upstreams": {"api": {"http": {"url": origin.url}}}} | unprotecting
     [node] = clusters.start(1, **merged(config, case.config))
     port = node.server.proxy_port
     working = call(port, "/graphql", **case.request)
