@@ -9,7 +9,7 @@
 //!
 //! 1. `cached` has `lookup` find the stored response for the request's variant. A fresh one is served.
 //! 2. Otherwise it describes the read, and hands it to [`crate::refresh::OriginCalls::forward`]. That calls the
-//!    origin once, usually on the leader, decides what becomes of the response, and stores it if it may.
+//!    origin once from this node, decides what becomes of the response, and stores it if it may.
 //! 3. The reply says what to serve: the stored response, the origin's as it arrives, or the stored one in place
 //!    of a failure. `respond` adds the cache's headers, and `selection` applies a range or validators.
 //!

@@ -129,6 +129,7 @@ impl ProxiedRequest {
             idle_timeout: settings.idle_timeout,
             is_slow: false,
             region: None,
+            tunnel: None,
         };
         PassedCall {
             url: self.access.key.clone(),

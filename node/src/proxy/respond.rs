@@ -65,12 +65,10 @@ impl Responder<'_> {
         }
     }
 
-    /// Relays a response that is not stored, or only as the `pending` entry. One that `follows_copy` was never
-    /// expected to be.
+    /// Relays a response that is not stored. One that `follows_copy` was never expected to be.
     pub(super) async fn relayed(
         &self,
         mut relayed: Relayed,
-        pending: Option<v1::Answer>,
         reason: ForwardReason,
         follows_copy: bool,
         operation: &Arc<Operation>,
@@ -79,14 +77,14 @@ impl Responder<'_> {
         let response = &mut relayed.response;
         let provenance = Provenance::Upstream(reason, FetchStatus::Succeeded);
         let is_passed = match relayed.disposition {
-            Disposition::Unspecified | Disposition::Stored => {
-                let answer = pending.unwrap_or_else(|| v1::Answer {
+            Disposition::Storable | Disposition::Stored => {
+                let answer = v1::Answer {
                     state: v1::State::Fresh.into(),
                     age_ms: relayed.age_ms,
                     ttl_ms: Some(0),
                     expires_in_ms: Some(0),
                     ..Default::default()
-                });
+                };
                 self.describe(response, &answer, provenance);
                 false
             }
@@ -192,7 +190,7 @@ impl Responder<'_> {
         self.proxy.sample_links(self.request, response);
     }
 
-    /// Receives a whole body from another node, so that a range can be cut from it.
+    /// Receives a whole body, so that a range can be cut from it.
     async fn collect(
         &self,
         stream: BodyStream,

@@ -129,6 +129,12 @@ impl NodeContext {
         with_slots.cloned().collect()
     }
 
+    /// Returns whether a member is in another region than this node.
+    pub(super) fn is_far(&self, member: u64) -> bool {
+        let peers = self.replicas.borrowed_peers();
+        peers.is_some_and(|peers| peers.is_in_another_region(member))
+    }
+
     /// Estimates how long a command takes from this node to a shard's leader.
     pub(super) fn time_to_leader(&self, replica: &Replica) -> Duration {
         let leader = replica.leader().filter(|leader| !leader.is_self);

@@ -77,8 +77,8 @@ pub(crate) use self::{
         outcome::{FetchConsistency, FetchReport, FetchTerms, FetchTimes, NOT_FOUND_TYPE},
     },
     proxy::{
-        Disposition, EntryRef, Fault, OriginCalls, PassedCall, ProxyRead, Relayed, Reply,
-        StoredUse, peer::CallOriginStream,
+        CallOriginStream, Disposition, EntryRef, Fault, OriginCalls, PassedCall, ProxyRead,
+        Relayed, Reply, StoredUse, TunnelStream,
     },
     remote::server::FetchResponseStream,
 };

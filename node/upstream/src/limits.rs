@@ -82,8 +82,8 @@ impl Default for LimitShare {
 }
 
 impl LimitShare {
-    /// Returns the share of a node that leads `led` of the `shards`. A node that leads none makes no
-    /// calls, and is given the share with which it would start.
+    /// Returns the share of a node that leads `led` of the `shards`. A node that leads none is given
+    /// the share with which it would start.
     pub fn new(led: u32, shards: u32) -> Self {
         let shards = shards.max(1);
         let led = led.clamp(1, shards);

@@ -4,7 +4,7 @@ use std::{convert::Infallible, future::pending, time::Duration};
 
 use holdfast_proto::{Key, v1::FailureClass};
 
-use super::{Fault, OriginCalls, failure::is_callers_error, plan::KeyRules};
+use super::{Fault, OriginCalls, entry::KeyRules, failure::is_callers_error};
 use crate::{
     refresh::{
         BRIEF_WAIT,

@@ -72,7 +72,7 @@ impl Refresher {
     ) -> Arc<Self> {
         replicas.set_policy_hash(rules.load().hash());
         let times = Arc::new(AccessTimes::new(replicas.memory_budget().read_tracking));
-        let proxies = Arc::new(ProxyState::new(&clock, replicas.memory_budget().responses));
+        let proxies = Arc::new(ProxyState::new(&clock, replicas.memory_budget().limit));
         let evictor = Evictor::new(&replicas, &rules, &times, &metrics, &clock);
         let node = Arc::new(NodeContext {
             tasks: Tasks::new(metrics.clone()),

@@ -18,6 +18,8 @@ const RECENT_FOR: Duration = Duration::from_secs(60);
 pub(crate) enum ProxyBudget {
     Bodies,
     Relays,
+    /// Calls that no reader waits for.
+    Calls,
 }
 
 #[derive(Debug)]
@@ -34,12 +36,13 @@ struct BudgetLabel {
 
 impl ProxyBudget {
     /// In the order of the variants.
-    const ALL: [Self; 2] = [Self::Bodies, Self::Relays];
+    const ALL: [Self; 3] = [Self::Bodies, Self::Relays, Self::Calls];
 
     pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Bodies => "bodies",
             Self::Relays => "relays",
+            Self::Calls => "calls",
         }
     }
 
@@ -48,6 +51,9 @@ impl ProxyBudget {
         match self {
             Self::Bodies => "large responses are relayed without being stored",
             Self::Relays => "further downloads are relayed more slowly",
+            Self::Calls => {
+                "a call to a slow or hung origin is cancelled when its caller leaves, so its response is not stored"
+            }
         }
     }
 }

@@ -70,6 +70,8 @@ pub(super) struct Connection {
     pub(super) has_repeated_write: bool,
     /// Its last response was a 5xx.
     pub(super) has_server_error: bool,
+    /// It leads through another node.
+    pub(super) is_tunnelled: bool,
     /// When the origin has last sent something, on the monotonic clock.
     heard_ms: Arc<AtomicU64>,
     has_small_reads: Arc<AtomicBool>,
@@ -147,6 +149,7 @@ impl Connection {
             idle_since: dialled_at,
             has_repeated_write: false,
             has_server_error: false,
+            is_tunnelled: false,
             heard_ms,
             has_small_reads,
             sender,

@@ -28,6 +28,7 @@ mod request;
 mod response;
 mod spec;
 mod stream;
+mod tunnel;
 mod upload;
 
 #[cfg(test)]
@@ -304,6 +305,7 @@ impl Http {
             method,
             url,
             raw_target: None,
+            tunnel: None,
             headers,
             body,
         };

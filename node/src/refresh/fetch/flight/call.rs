@@ -45,8 +45,6 @@ pub(in crate::refresh) struct CallResult {
     pub(in crate::refresh) is_copy: bool,
     /// It is a proxy's successful response with the stored body. One without a body says all in its head.
     pub(in crate::refresh) repeats_body: bool,
-    /// It is a pending fill, whose commit may wait this long for others.
-    pub(in crate::refresh) commit_within: Option<Duration>,
 }
 
 /// How a call has gone, apart from its response.
@@ -264,7 +262,6 @@ impl FetchAttempt<'_> {
             may_lag,
             is_copy: false,
             repeats_body: false,
-            commit_within: None,
         })
     }
 

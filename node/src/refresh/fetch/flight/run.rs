@@ -185,7 +185,6 @@ impl RunningFlight<'_> {
             proxy: None,
             term: flight.term,
             started,
-            stale_after: None,
             is_probe: permit.is_probe(),
             stored: stored.as_ref(),
             live,

@@ -46,8 +46,11 @@ pub use self::{
         judged_status, withdraws,
     },
 };
-pub use super::upload::{CallerState, Upload};
 use super::{Http, refused, request::OriginRequest};
+pub use super::{
+    tunnel::{ByteStream, Tunnel, TunnelPeer},
+    upload::{CallerState, Upload},
+};
 pub use crate::bodies::BodyPermit;
 use crate::{FetchFailed, template::Refused};
 
@@ -99,6 +102,7 @@ impl Http {
             method: Method::GET,
             url: url.ok_or_else(|| refused(Refused::Url))?,
             raw_target: (!is_signed).then_some(target),
+            tunnel: None,
             headers,
             body: Bytes::new(),
         };
