@@ -184,8 +184,9 @@ cluster:
 #     ## A change to what an upstream fetches invalidates its values. With source_id, its location (url, endpoints, unix,
 #     ## path, api) no longer counts, and a change of source_id does. Default: the url or path, as it is written.
 #     # source_id: profiles-v1
-#     ## Time limit for the whole fetch, at most 5min.
-#     fetch_timeout: 4s
+#     ## Time limit for the whole fetch, at most 5min. Unless you set it, a fetch counts as failed after 4s, but goes on
+#     ## for up to 60s, and its late result is stored.
+#     # fetch_timeout: 10s
 #     ## Time limit for DNS, connecting and TLS. Every address of the host is tried. Default: 2s, at most fetch_timeout.
 #     ## Unless you set it, an `http` upstream with a single URL waits for TLS as long as for the response.
 #     connect_timeout: 2s

@@ -358,6 +358,7 @@ pub(super) fn limited(name: &str, origin: &Origin, limits: upstream::Limits) -> 
     let spec = HttpSpec {
         bounds: Bounds {
             fetch_timeout: Duration::from_secs(60),
+            late_timeout: None,
             ..Bounds::default()
         },
         ..HttpSpec::new(UrlTemplate::parse(&origin.url).unwrap())

@@ -440,16 +440,16 @@ fn bounds(fields: &mut Fields<'_>) -> Bounds {
     let default = Bounds::default();
     let range = Duration::from_millis(1)..=FETCH_TIMEOUT_MAX;
     let place = fields.place_of("connect_timeout");
-    let fetch = fields
-        .duration("fetch_timeout", range.clone())
-        .unwrap_or(default.fetch_timeout);
+    let explicit = fields.duration("fetch_timeout", range.clone());
+    let fetch = explicit.unwrap_or(default.time_limit());
     let connect = fields.duration("connect_timeout", range);
     if connect.is_some_and(|connect| connect > fetch) {
         let reason = "is longer than `fetch_timeout`, which limits the whole fetch";
         fields.report(&place, "connect_timeout", reason);
     }
     Bounds {
-        fetch_timeout: fetch,
+        fetch_timeout: explicit.unwrap_or(default.fetch_timeout),
+        late_timeout: default.late_timeout.filter(|_| explicit.is_none()),
         connect_timeout: connect.unwrap_or(default.connect_timeout).min(fetch),
         is_connect_timeout_explicit: connect.is_some(),
         max_body_bytes: fields
