@@ -10,7 +10,8 @@ use futures::{
     stream::BoxStream,
 };
 use holdfast_node::upstream::{
-    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent, Value,
+    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent,
+    Value,
 };
 use holdfast_proto::{Key, v1::FailureClass};
 use parking_lot::Mutex;
