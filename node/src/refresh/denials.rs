@@ -108,11 +108,7 @@ impl Denials {
     pub(crate) fn succeeded(&self, key: &Key, began: Duration, now: Duration) -> bool {
         let table = &mut *self.0.lock();
         table.note_key(key);
-        let is_denied_since = table
-            .streak
-            .get(key)
-            .is_some_and(|denial| denial.at > began);
-        if table.is_empty() || is_denied_since {
+        if table.is_empty() {
             return false;
         }
         table.forget(key);

@@ -20,10 +20,7 @@ mod tests;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use futures::{
-    FutureExt as _,
-    future::{BoxFuture, join_all},
-};
+use futures::future::{BoxFuture, join_all};
 use holdfast_raft::{
     Clock, IdentityError, LogKept, Membership, MemoryBudget, OpenError, Options, PeerLinks,
     Replicas, Stores, harness,
@@ -91,7 +88,7 @@ const CLIENTS_TIMEOUT: Duration = Duration::from_millis(2000);
 const FETCH_GRACE: Duration = Duration::from_millis(1000);
 const WATCHES_TIMEOUT: Duration = Duration::from_millis(100);
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Applies within the leader transfer, and within the wait for clients.
+/// Applies twice, within the leader transfer and within the wait for clients.
 const FILLS_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(3000);
 /// Bounds the whole shutdown, even if a step hangs.
@@ -247,12 +244,10 @@ impl Node {
             .with_history(SourceHistory::new(&replicas))
             .with_counters(&metrics)
             .current();
-        let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),
             metrics.clone(),
-            operations.clone(),
             clock.clone(),
         );
         let settings = cache::Settings {
@@ -266,6 +261,7 @@ impl Node {
             metrics.clone(),
         );
 
+        let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
         let readiness = Readiness::new(replicas.clone());
         let listeners = Listeners::new(&config.limits, &clock);
         let shown = Arc::new(AdminState {
@@ -354,32 +350,25 @@ impl Node {
     async fn end(self) {
         // Watches never end by themselves; their clients resume on another node.
         within(WATCHES_TIMEOUT, "closing watches", self.parts.cache.stop()).await;
-        let stop = |servers: [Option<ServerHandle>; 2]| {
-            let servers = servers.into_iter().flatten();
-            let stopped =
-                join_all(servers.map(|server: ServerHandle| server.stop(CLIENTS_TIMEOUT)));
-            Box::pin(stopped.map(drop)).shared()
-        };
-        let clients = stop([Some(self.client), self.resp]);
-        let proxies = stop([self.proxies, None]);
-        let refresher = &self.parts.refresher;
-        let drained = async {
-            _ = tokio::time::timeout(FETCH_GRACE, clients.clone()).await;
-            flush_fills(refresher).await;
-            // A proxy would send the request of a cancelled call again.
-            proxies.clone().await;
-            flush_fills(refresher).await;
-        };
+        let servers = [Some(self.client), self.resp, self.proxies]
+            .into_iter()
+            .flatten();
+        let stopped = join_all(servers.map(|server| server.stop(CLIENTS_TIMEOUT)));
+        let origin_calls = self.parts.refresher.origin_calls();
+        let mut clients = Box::pin(async { _ = tokio::join!(stopped, origin_calls.drained()) });
         let refresh = async {
-            _ = tokio::time::timeout(CLIENTS_TIMEOUT, drained).await;
+            flush_fills(&self.parts.refresher).await;
             within(
                 REFRESH_TIMEOUT,
                 "stopping background refresh",
-                refresher.stop(),
+                self.parts.refresher.stop(),
             )
             .await;
         };
-        tokio::join!(clients.clone(), proxies.clone(), refresh);
+        match tokio::time::timeout(FETCH_GRACE, &mut clients).await {
+            Ok(()) => refresh.await,
+            Err(_) => _ = tokio::join!(clients, refresh),
+        }
         // Only the wait is bounded. A cancelled close would keep the log locked until the process ends.
         let replicas = self.parts.replicas.clone();
         let closing = task::spawn(async move { replicas.close().await });

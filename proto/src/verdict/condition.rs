@@ -68,7 +68,6 @@ conditions! {
     MoveBlocked: Warning,
     ForeignCluster: Warning,
     ResultsUnstorable: Warning,
-    BudgetExhausted: Warning,
 }
 
 impl Condition {

@@ -5,13 +5,9 @@ use http::{
     HeaderMap, HeaderName, HeaderValue,
     header::{HOST, SET_COOKIE},
 };
-use url::form_urlencoded;
 
 use crate::{
-    policy::{
-        proxy::{BARE_NUMBER, ProxySettings, is_bare_number},
-        rules::Rules,
-    },
+    policy::{proxy::ProxySettings, rules::Rules},
     telemetry::metrics::proxy::Unprotected::{self, *},
     upstream::http::reverse::Fallback,
 };
@@ -69,26 +65,16 @@ fn is_applied(
         http.is_some_and(|http| http.credentials.includes(&HOST, &host))
     };
     match cause {
-        Revalidate | Status | Tags => proxy.fallback != Fallback::None,
+        Revalidate | Status => proxy.fallback != Fallback::None,
         NoStore | Private | Cookie => proxy.fallback == Fallback::All,
         Credential => proxy.is_per_caller,
         NewCredential => proxy.replaces_credentials,
-        NewParameter => {
-            let sent =
-                form_urlencoded::parse(target.split_once('?').unwrap_or_default().1.as_bytes());
-            let left = Vec::from_iter(
-                sent.filter(|(name, _)| !proxy.ignore_parameters.matches(name.as_bytes())),
-            );
-            names.all(|name| match name.as_str() {
-                BARE_NUMBER => !left.iter().any(|(name, value)| is_bare_number(name, value)),
-                name => proxy.ignore_parameters.matches(name.as_bytes()),
-            })
-        }
+        NewParameter => names.all(|name| proxy.ignore_parameters.matches(name.as_bytes())),
         NewHeader => names.all(|name| name.parse().is_ok_and(is_ignored)),
         Post | PostRead => proxy.may_read_by_post(&target),
         Refused => proxy.allows_writes || proxy.may_read_by_post(&target),
         NotRead => proxy.allows_writes,
         BodyLinks => names.all(|host| host.parse().is_ok_and(is_sent_as_host)),
-        Method | NewCookie | Miss | Failed | Signed | TooLarge | Streamed | Policy | Other => false,
+        NewCookie | Miss | Failed | Signed | TooLarge | Streamed | Policy | Other => false,
     }
 }

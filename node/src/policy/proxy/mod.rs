@@ -22,8 +22,7 @@ use http::{HeaderName, StatusCode, header::COOKIE};
 
 pub(crate) use self::{
     fingerprints::FingerprintSet,
-    patterns::{BARE_NUMBER, NameSet, Patterns, is_bare_number},
-    predictor::Disposition,
+    patterns::{NameSet, Patterns},
     reads::*,
 };
 use super::{
@@ -87,16 +86,8 @@ pub(crate) struct ExplicitLimits {
     pub(crate) has_rate_limit: bool,
     pub(crate) has_breaker: bool,
     pub(crate) retry_after: Option<RetryAfterScope>,
-    pub(crate) fetch_from: Option<FetchFrom>,
-}
-
-/// Where a proxy's misses reach the origin.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FetchFrom {
-    /// Connections lead through the shard's leader.
-    Leader,
-    /// Each node calls its nearest endpoint.
-    Region,
+    /// `fetch_from: region` lifts the limit of one call per cluster.
+    pub(crate) fetches_in_region: bool,
 }
 
 impl ExplicitLimits {

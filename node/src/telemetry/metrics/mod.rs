@@ -4,7 +4,6 @@
 //! Recording waits at most for another thread's update. Each node has its own registry, because
 //! many nodes share a test process.
 
-mod budgets;
 mod counter;
 mod durations;
 mod eviction;
@@ -33,12 +32,11 @@ use prometheus_client::{
 };
 
 use self::{
-    budgets::ExhaustedBudgets, counter::FrequentCounter, durations::DurationHistogram,
-    eviction::EvictionFamilies, failover::FailoverFamilies, placement::PlacementFamilies,
-    proxy::ProxyFamilies, unstorable::UnstorableResults, upstream::UpstreamFamilies,
-    usage::UsageHistories,
+    counter::FrequentCounter, durations::DurationHistogram, eviction::EvictionFamilies,
+    failover::FailoverFamilies, placement::PlacementFamilies, proxy::ProxyFamilies,
+    unstorable::UnstorableResults, upstream::UpstreamFamilies, usage::UsageHistories,
 };
-pub(crate) use self::{budgets::ProxyBudget, tallies::Tally, upstream::UpstreamMetrics};
+pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::Method;
 use crate::error::Code;
 
@@ -136,7 +134,6 @@ pub struct Metrics {
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
     unstorable: UnstorableResults,
-    budgets: ExhaustedBudgets,
     evictions: EvictionFamilies,
     failover: FailoverFamilies,
     placement: PlacementFamilies,
@@ -238,7 +235,6 @@ impl Metrics {
                 "Leases by outcome; held means that a reader found the lease already taken",
             ),
             unstorable: UnstorableResults::register(&mut add),
-            budgets: ExhaustedBudgets::register(&mut add),
             evictions: EvictionFamilies::register(&mut add),
             failover: FailoverFamilies::register(&mut add),
             placement: PlacementFamilies::register(&mut add),

@@ -16,11 +16,10 @@ mod transport_tests;
 use std::{
     error::Error as _,
     fmt,
-    future::pending,
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -52,9 +51,9 @@ use self::{
 use super::{
     Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,
     batches::{BatchKey, BatchSource, Batches},
-    calls::{Calls, retiring_connection},
     cause,
     http::USER_AGENT,
+    limits::CallSlots,
     secret::Secrets,
     template::{Refused, TextTemplate},
     tls::Tls,
@@ -115,7 +114,7 @@ struct Loader {
     config_hash: u64,
     link: LoaderLink,
     /// Limits concurrent calls, since one batch may split into several.
-    calls: Arc<Calls>,
+    calls: CallSlots,
     /// LoadBatch is skipped until this time, in ms on the monotonic clock.
     without_batches_until: AtomicU64,
     clock: Clock,
@@ -125,9 +124,6 @@ struct Loader {
 struct CallContext {
     headers: HeaderMap,
     deadline: Deadline,
-    /// A split batch returns the results that it has by this time, if any, so that they do not count as silent.
-    partial_deadline: Deadline,
-    has_result: AtomicBool,
 }
 
 /// Why a call returned no response.
@@ -212,7 +208,7 @@ impl Loader {
             link: LoaderLink::new(spec.url.0.clone(), tls, connect_timeout, clock.clone()),
             url: spec.url.clone(),
             bounds: spec.bounds,
-            calls: parts.calls(spec.bounds),
+            calls: parts.call_slots(),
             without_batches_until: AtomicU64::new(0),
             clock,
         })
@@ -245,17 +241,7 @@ impl Loader {
             async move { client.load(request).await }.boxed()
         });
         // Time out a hanging key early enough to return the other keys' results.
-        let delays_others = async {
-            let _ = context.partial_deadline.limit(pending::<()>()).await;
-            if !context.has_result.load(Ordering::Relaxed) {
-                pending::<()>().await;
-            }
-        };
-        let loaded = tokio::select! {
-            biased;
-            loaded = context.deadline.limit(loaded) => loaded,
-            () = delays_others => return Err(FailureClass::Timeout.into()),
-        };
+        let loaded = context.deadline.limit(loaded).await;
         match loaded.map_err(|_| FailureClass::Timeout)? {
             Ok(response) => message.parse_response(response),
             Err(error) => Err(error.into()),
@@ -304,30 +290,15 @@ impl Loader {
         }
     }
 
-    /// Makes one call within `max_concurrent`.
+    /// Makes one call. Repeats it if the loader never saw it (gRFC A6), or if a reused connection
+    /// closes without a response: loaders restart, and loading has no side effects.
     async fn call<Q: Clone, A>(
         &self,
         message: Q,
         context: &CallContext,
         method: Method<Q, A>,
     ) -> Result<A, CallError> {
-        let permit = self.calls.acquire().await;
-        let sent = self.send(message, context, method);
-        let answered = permit.run(sent, Result::is_ok, || {}).await;
-        let cancelled = || Err(CallError::Status(Status::deadline_exceeded("")));
-        answered
-            .unwrap_or_else(cancelled)
-            .inspect(|_| context.has_result.store(true, Ordering::Relaxed))
-    }
-
-    /// Sends one request. Repeats it if the loader never saw it (gRFC A6), or if a reused connection
-    /// closes without a response: loaders restart, and loading has no side effects.
-    async fn send<Q: Clone, A>(
-        &self,
-        message: Q,
-        context: &CallContext,
-        method: Method<Q, A>,
-    ) -> Result<A, CallError> {
+        let _call = self.calls.acquire().await;
         let began_at = self.clock.monotonic();
         let mut retries = 0;
         loop {
@@ -335,9 +306,7 @@ impl Loader {
             let client = Client::with_origin(lease.connection.clone(), self.url.0.clone())
                 .accept_compressed(CompressionEncoding::Gzip)
                 .max_decoding_message_size(self.message_bytes_max());
-            let answered = method(client, context.request(message.clone()));
-            let answered =
-                retiring_connection(self.bounds.fetch_timeout, answered, || lease.retire()).await;
+            let answered = method(client, context.request(message.clone())).await;
             match answered {
                 // A status with a source comes from the transport, not from the loader.
                 Err(status) if status.source().is_some() => {
@@ -389,9 +358,7 @@ impl BatchSource for Loader {
     ) -> BoxFuture<'a, Result<Vec<KeyResult>, FetchFailed>> {
         let mut context = CallContext {
             headers: HeaderMap::from_iter([(header::USER_AGENT, USER_AGENT)]),
-            deadline: self.clock.deadline(self.bounds.time_limit() * 9 / 10),
-            partial_deadline: self.clock.deadline(self.bounds.fetch_timeout * 9 / 10),
-            has_result: AtomicBool::new(false),
+            deadline: self.clock.deadline(self.bounds.fetch_timeout * 9 / 10),
         };
         context.headers.extend(headers.clone());
         context.headers.extend(self.metadata.clone());

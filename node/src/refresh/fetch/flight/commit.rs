@@ -74,7 +74,11 @@ impl FetchAttempt<'_> {
 
     /// Deletes the entry that an unstored response supersedes. Returns `None` if the waiters need
     /// another flight.
-    async fn withdraw(&self, response: &CallResult, class: FailureClass) -> Option<FlightResult> {
+    pub(super) async fn withdraw(
+        &self,
+        response: &CallResult,
+        class: FailureClass,
+    ) -> Option<FlightResult> {
         // After a 304 the waiters' value is the stored one, so read it before it is deleted.
         let mut unstored = self.unstored(response, class).await;
         let withdrawn = peer::Withdrawn {
@@ -86,7 +90,7 @@ impl FetchAttempt<'_> {
             self.flight.set_committed(done.revision);
         }
         let revision = match written {
-            Ok(Some(outcome::Result::Done(done))) if !done.is_overtaken => done.revision,
+            Ok(Some(outcome::Result::Done(done))) if !self.is_overtaken(&done) => done.revision,
             Ok(Some(outcome::Result::Done(_) | outcome::Result::Fenced(_))) => {
                 return self.hand_over_overtaken(response, unstored);
             }
@@ -116,6 +120,27 @@ impl FetchAttempt<'_> {
         response: &CallResult,
         responded_at: Duration,
     ) -> CommitOutcome {
+        let outcome = self.store_once(groups, response, responded_at).await;
+        // A sweep or an eviction during the fetch fences a patch, but not the whole value.
+        let is_entry_gone = matches!(outcome, CommitOutcome::Fenced)
+            && response.patch.is_some()
+            && matches!(self.flight.replica.peek(&self.flight.key).await, Ok(None));
+        if !is_entry_gone {
+            return outcome;
+        }
+        let whole = CallResult {
+            patch: None,
+            ..response.clone()
+        };
+        Box::pin(self.store_once(groups, &whole, responded_at)).await
+    }
+
+    async fn store_once(
+        &self,
+        groups: &CommitGroups,
+        response: &CallResult,
+        responded_at: Duration,
+    ) -> CommitOutcome {
         let (flight, policy) = (self.flight, self.policy);
         if let Some(class) = self.refusal(response) {
             self.node.metrics.commit("unstored");
@@ -131,10 +156,10 @@ impl FetchAttempt<'_> {
         let may_wait = !flight.reporter.has_waiters()
             && (is_routine
                 || self.stored.is_some() && self.queue.flight_count() >= GROUP_FLIGHTS_MIN);
-        let (urgency, delay) = if may_wait {
-            (Urgency::Refresh, GROUP_DELAY)
-        } else {
-            (Urgency::Now, Duration::ZERO)
+        let (urgency, delay) = match response.commit_within {
+            Some(wait) => (Urgency::Fill(wait.saturating_sub(waited)), wait),
+            None if may_wait => (Urgency::Refresh, GROUP_DELAY),
+            None => (Urgency::Now, Duration::ZERO),
         };
         wait_max = wait_max.saturating_add(delay);
         let mut write = Box::pin(groups.commit(self.node, &flight.replica, op, urgency));
@@ -157,7 +182,7 @@ impl FetchAttempt<'_> {
             flight.set_committed(done.revision);
         }
         let (outcome, label) = match written {
-            Ok(Some(outcome::Result::Done(done))) if done.is_overtaken => {
+            Ok(Some(outcome::Result::Done(done))) if self.is_overtaken(&done) => {
                 (CommitOutcome::Overtaken, stored_label)
             }
             Ok(Some(outcome::Result::Done(done))) => {
@@ -185,9 +210,13 @@ impl FetchAttempt<'_> {
         outcome
     }
 
+    fn is_overtaken(&self, done: &peer::Done) -> bool {
+        done.is_overtaken || self.stale_after.is_some()
+    }
+
     /// Keeps the result in the overlay, by the rules that a leader stores it by. Waiters get the
     /// value itself, because it may be evicted before they read it.
-    pub(in crate::refresh) fn store_in_overlay(
+    fn store_in_overlay(
         &self,
         failover: &Failover,
         response: &CallResult,
@@ -259,7 +288,7 @@ impl FetchAttempt<'_> {
 }
 
 /// Describes a commit outcome that is neither a success nor a fence, for the log.
-pub(in crate::refresh) fn describe_rejection(result: Option<outcome::Result>) -> String {
+fn describe_rejection(result: Option<outcome::Result>) -> String {
     match result {
         Some(outcome::Result::Rejected(rejected)) => rejected.message,
         _ => "unexpected outcome".to_owned(),

@@ -10,14 +10,13 @@ use futures::{
     stream::BoxStream,
 };
 use holdfast_node::upstream::{
-    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent,
-    Value,
+    CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent, Value,
 };
 use holdfast_proto::{Key, v1::FailureClass};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::ms;
+use super::{TIMEOUT, ms};
 use crate::world::{Setup, World};
 
 #[derive(Debug, Clone)]
@@ -126,7 +125,7 @@ impl Origin {
                 })
             }
             Some((_, Breakage::Hangs)) => {
-                sleep(Bounds::default().time_limit()).await;
+                sleep(TIMEOUT).await;
                 Err(FailureClass::Timeout.into())
             }
             None => {

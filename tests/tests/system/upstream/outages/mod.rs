@@ -2,7 +2,6 @@
 //! the operator's status views and controls.
 
 mod breaker;
-mod late;
 mod status;
 
 use std::time::Duration;

@@ -35,7 +35,6 @@ fn get(url: &str) -> OriginRequest {
         method: Method::GET,
         url: url.parse().unwrap(),
         raw_target: None,
-        tunnel: None,
         headers: Default::default(),
         body: Default::default(),
     }
