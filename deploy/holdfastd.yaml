@@ -184,8 +184,9 @@ cluster:
 #     ## A change to what an upstream fetches invalidates its values. With source_id, its location (url, endpoints, unix,
 #     ## path, api) no longer counts, and a change of source_id does. Default: the url or path, as it is written.
 #     # source_id: profiles-v1
-#     ## Time limit for the whole fetch, at most 5min.
-#     fetch_timeout: 4s
+#     ## Time limit for the whole fetch, at most 5min. Unless you set it, a fetch counts as failed after 4s, but goes on
+#     ## for up to 60s, and its late result is stored.
+#     # fetch_timeout: 10s
 #     ## Time limit for DNS, connecting and TLS. Every address of the host is tried. Default: 2s, at most fetch_timeout.
 #     ## Unless you set it, an `http` upstream with a single URL waits for TLS as long as for the response.
 #     connect_timeout: 2s
@@ -204,9 +205,10 @@ cluster:
 #     ## With `cluster`, each node gets a share of max_concurrent, a limit per second and the breaker's probes by
 #     ## the shards that it leads, and at least one call. With `node`, each node gets them in full.
 #     limits_per: cluster
-#     ## Who fetches an HTTP proxy's misses. With `region`, a node outside the leader's region calls its own region's endpoint,
-#     ## unless you set max_concurrent or rate_limit. A URL can then cost one call on each node.
-#     fetch_from: leader
+#     ## How an HTTP proxy's misses reach the origin. By default, each node calls the endpoint in the leader's region.
+#     ## With `region`, it calls its own region's, unless you set max_concurrent or rate_limit. With `leader`, the leader
+#     ## opens the connection, which suits an origin that accepts only some addresses.
+#     # fetch_from: region
 #     ## The breaker opens when, within `window`, `share` of the calls failed (no connection, timeout, 5xx, 429) for at least
 #     ## `calls` different keys. It stays open for a tenth of the outage so far (1s to `open`), then admits `probes` calls
 #     ## at a time until that many have succeeded. Fewer keys never open it: if `calls` calls fail and none succeeds, only

@@ -712,6 +712,22 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="HoldfastForeignCluster", alertstate="firing", job="holdfast", severity="warning"}', value: 1}
 
+  - name: BudgetExhausted ignores a burst, and ends with the refusals
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_budget_refusals_total{instance="node1:7402", job="holdfast", budget="bodies"}', values: "0x2 1x17 2+1x29 31x20"}
+    promql_expr_test:
+      - expr: ALERTS{alertname="HoldfastBudgetExhausted", alertstate="firing"}
+        eval_time: 19m
+        exp_samples: []
+      - expr: ALERTS{alertname="HoldfastBudgetExhausted", alertstate="firing"}
+        eval_time: 45m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="HoldfastBudgetExhausted", alertstate="firing", budget="bodies", instance="node1:7402", job="holdfast", severity="warning"}', value: 1}
+      - expr: ALERTS{alertname="HoldfastBudgetExhausted", alertstate="firing"}
+        eval_time: 65m
+        exp_samples: []
+
   - name: ResultsUnstorable ignores a single result, and ends when they stop
     interval: 1m
     input_series:

@@ -52,7 +52,7 @@ pub use error::{ChangeError, ReadError, ReadManyError, WriteError};
 use holdfast_runtime as runtime;
 use holdfast_store::{state, storage};
 pub use replica::{
-    Inspected, ReadPosition, ReadRequirement, Replica,
+    EntryChange, Inspected, ReadPosition, ReadRequirement, Replica,
     evict::{EntryInfo, EntryPage},
 };
 pub use replicas::harness;

@@ -67,7 +67,7 @@ class Network:
     def _connect(self, client, port, index):
         with client, suppress(OSError):
             # A connection of a node that is still starting, or that has closed it, is refused.
-            if (caller := self._caller(client)) is None:
+            if (caller := self.caller(client)) is None:
                 return
             with socket.create_connection(("127.0.0.1", port)) as server:
                 replies = _start(self._forward, server, client, {caller, index})
@@ -86,7 +86,7 @@ class Network:
         with suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)
 
-    def _caller(self, client):
+    def caller(self, client):
         """Returns the index of the node that owns a connection's other end. All nodes call from one address."""
         ends = [f"{port:04X}" for _, port in (client.getpeername(), client.getsockname())]
         rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines())
@@ -143,8 +143,8 @@ def cached(node, target, **headers):
 
 
 @contextmanager
-def two_regions(directory, *, voters=1, upstream=None, **config):
-    """Yields a cluster with the proxy `api`, and with default settings."""
+def two_regions(directory, *, voters=1, shards=1, upstream=None, **config):
+    """Yields a cluster with the proxy `api`, and with default settings. The voters run in `directory`."""
     with ExitStack() as stack:
         root = stack.enter_context(scratch(directory))
         endpoints = {region: stack.enter_context(closing(Api())) for region in (HOME, FAR)}
@@ -155,18 +155,20 @@ def two_regions(directory, *, voters=1, upstream=None, **config):
         for index, place in enumerate([{"region": HOME}] * voters + [{"region": FAR, "role": "learner"}]):
             sections = {
                 "node": place,
-                "cluster": {"expect": voters, "discover": peers[:voters], "shards": 1},
+                "cluster": {"expect": voters, "discover": peers[:voters], "shards": shards},
                 "advertise": {"peer": peers[index]},
                 "upstreams": {"api": {"http": http} | (upstream or {})},
                 "proxies": {"api": {"upstream": "api", "allow_writes": True}},
             }
             ports = free_ports(5)
             network.relay(relay_ports[index], ports[0], index)
-            network.nodes.append(start_node([under_test()], root / f"node{index + 1}", ports, sections | config, stack))
+            command = ["env", "--chdir", directory if index < voters else "/", under_test()]
+            network.nodes.append(start_node(command, root / f"node{index + 1}", ports, sections | config, stack))
         for node in network.nodes:
             node.wait_until_ready(node.is_writable)
         until(lambda: all(node.metric("feature_level") > 1 for node in network.nodes))
-        leader_last(network.nodes)
+        if shards == 1:
+            leader_last(network.nodes)
         yield Regions(network.nodes[:-1], network.nodes[-1], endpoints, network)
 
 

@@ -156,10 +156,11 @@ def test_endpoints_that_rarely_change_are_listed_until_they_have_a_lifetime(star
         columns = ("endpoint", "reads", "ttl_ms", "calls_saved", "reads_outdated")
         return [[row[column] for column in columns] for row in rows]
 
-    users = ["api/users/{id}", 24, 60_000, 22, 0]
-    assert listed("all") == [users, ["api/countries", 12, 60_000, 11, 0]]
+    # Each node counts its own first call of a URL as needed.
+    users = ["api/users/{id}", 24, 60_000, 18, 0]
+    assert listed("all") == [users, ["api/countries", 12, 60_000, 9, 0]]
     assert listed("some") == [users]
-    advice = "api/countries: `ttl: 60s` would save 11 calls, and make 0 of 12 reads outdated"
+    advice = "api/countries: `ttl: 60s` would save 9 calls, and make 0 of 12 reads outdated"
     assert advice in holdfast(nodes[0], "upstream", "show", "api", token="all")
     assert "countries" not in holdfast(nodes[0], "upstream", "list", "-o", "json", token="all")
 

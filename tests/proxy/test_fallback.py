@@ -230,6 +230,6 @@ def test_full_quota_refuses_only_the_copy(start, own_api):
     def is_refused():
         target = f"/a?{next(numbers)}"
         assert call(node.proxy_port, target).body == target.encode() * 1000
-        return any(node.samples("commits_total", "failed"))
+        return any(node.samples("commits_total", "unstored"))
 
     until(is_refused)

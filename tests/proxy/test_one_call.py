@@ -17,7 +17,6 @@ from api import DEFAULTS, FRESH, call, stored, until
 # Longer than the default `fetch_timeout`.
 SLOW = 4.5
 DOWN = (503, {}, b"down")
-TAGGED = {"Cache-Control": "no-store", "ETag": '"1"'}
 MIB = 1 << 20
 
 
@@ -113,87 +112,60 @@ def test_stream_arrives_at_once_and_survives_a_leader_transfer(start, own_api, s
     assert len(own_api.requests) == 1
 
 
-def test_leader_finishes_a_followers_call_before_it_stops(start, own_api):
+def test_followers_call_outlasts_a_leader_that_stops(start, own_api):
     follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
 
-    def respond_once_deposed(_):
+    def respond_once_stopped(_):
         leader.process.terminate()
-        until(lambda: leader.metric("is_leader") == 0)
-        time.sleep(0.3)
+        leader.process.wait()
         return 200, FRESH, b"paid"
 
-    own_api.routes["/paid"] = respond_once_deposed
+    own_api.routes["/paid"] = respond_once_stopped
     assert call(follower.proxy_port, "/paid").body == b"paid"
     assert len(own_api.requests) == 1
 
 
-@pytest.mark.parametrize(
-    ("signal", "headers", "second", "rest"),
-    [
-        pytest.param(SIGKILL, FRESH, ({}, b"first\n"), b"second\n", id="crash"),
-        pytest.param(SIGTERM, FRESH, ({}, b"first\n"), b"second\n", id="shutdown"),
-        pytest.param(SIGSTOP, TAGGED, ({"X-Served-By": "b"}, b"first\n"), b"second\n", id="freeze"),
-        pytest.param(SIGKILL, FRESH, ({}, b"other\n"), None, id="other-body"),
-        pytest.param(SIGKILL, FRESH | {"X-Checksum": "1"}, ({"X-Checksum": "2"}, b"first\n"), None, id="other-head"),
-    ],
-)
-def test_body_outlives_its_leader_unless_it_has_changed(start, own_api, hang, stack, signal, headers, second, rest):
-    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
+@pytest.mark.parametrize("signal", [SIGKILL, SIGTERM, SIGSTOP], ids=["crash", "shutdown", "freeze"])
+@pytest.mark.parametrize("headers", [FRESH, {"Cache-Control": "no-store"}], ids=["stored", "unstored"])
+def test_body_outlives_the_leader(start, own_api, stack, signal, headers):
+    *followers, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     stack.callback(leader.process.kill)
-    second_headers, second_start = second
-    responses = [
-        (200, headers, itertools.chain([b"first\n"], map(hang, [None]))),
-        (200, headers | second_headers, iter([second_start + b"sec", b"ond\n"])),
-    ]
-    own_api.routes["/lines"] = lambda _: responses.pop(0)
-    response = open_response(stack, follower.proxy_port, "/lines")
+    deposed = threading.Event()
+    stack.callback(deposed.set)
+
+    def lines():
+        yield b"first\n"
+        deposed.wait()
+        yield b"second\n"
+
+    own_api.routes["/lines"] = lambda _: (200, headers, lines())
+    response = open_response(stack, followers[0].proxy_port, "/lines")
     assert response.readline() == b"first\n"
     leader.process.send_signal(signal)
-    if rest:
-        assert response.read() == rest
-    else:
-        with pytest.raises(http.client.IncompleteRead) as cut:
-            response.read()
-        assert cut.value.partial == b""
-    assert len(own_api.requests) == 2
+    until(lambda: any(node.metric("is_leader") for node in followers))
+    deposed.set()
+    assert response.read() == b"second\n"
+    if headers == FRESH:
+        until(lambda: cached(followers[1].proxy_port, "/lines").body == b"first\nsecond\n")
+    assert len(own_api.requests) == 1
 
 
-@pytest.mark.parametrize("culprit", ["origin", "leader"])
-def test_cut_body_is_not_requested_again(start, own_api, stack, culprit):
-    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
+def test_cut_body_is_not_requested_again(start, own_api, stack):
+    follower, *_ = start({"url": own_api.url}, nodes=3, **DEFAULTS)
     received = threading.Event()
     stack.callback(received.set)
 
     def lines():
         yield b"first\n"
         received.wait()
-        if culprit == "leader":
-            leader.process.kill()
-            leader.process.wait()
         yield None
 
-    # A second call for a queue's message would consume the next one.
-    own_api.routes["/lines"] = lambda _: (200, FRESH if culprit == "origin" else {"Cache-Control": "no-store"}, lines())
+    own_api.routes["/lines"] = lambda _: (200, FRESH, lines())
     response = open_response(stack, follower.proxy_port, "/lines")
     assert response.readline() == b"first\n"
     received.set()
     with pytest.raises(http.client.IncompleteRead):
         response.read()
-    assert len(own_api.requests) == 1
-
-
-@pytest.mark.parametrize("size", [100, MIB])
-def test_follower_gets_a_response_that_is_deleted_before_it_can_read_it(start, own_api, stack, size):
-    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
-    pool = stack.enter_context(ThreadPoolExecutor(1))
-    stack.callback(follower.process.send_signal, SIGCONT)
-    own_api.routes["/gone"] = lambda _: follower.freeze() or (200, FRESH, b"x" * size)
-    response = pool.submit(call, follower.proxy_port, "/gone")
-    until(lambda: cached(leader.proxy_port, "/gone").status == 200)
-    call(leader.client_port, "/v1/kv/api/gone", "DELETE")
-    assert cached(leader.proxy_port, "/gone").status == 504
-    follower.process.send_signal(SIGCONT)
-    assert response.result().body == b"x" * size
     assert len(own_api.requests) == 1
 
 
@@ -216,17 +188,6 @@ def test_origin_that_is_down_gets_no_retries_beside_its_callers(start, own_api):
     own_api.routes |= dict.fromkeys([*paths, "/miss"], (200, FRESH, b"new"))
     assert call(port, "/miss").body == b"new"
     until(lambda: all(cached(port, path).body == b"new" for path in paths))
-
-
-def test_large_unshareable_body_is_not_requested_again(start, own_api, stack):
-    follower, _, leader = start({"url": own_api.url}, nodes=3, **DEFAULTS)
-    responses = [(200, {"Cache-Control": "no-store", "Content-Length": 1024 * MIB}, b"first\n"), DOWN]
-    own_api.routes["/export"] = lambda _: responses.pop(0)
-    response = open_response(stack, follower.proxy_port, "/export")
-    assert response.readline() == b"first\n"
-    leader.process.kill()
-    assert response.read(1) == b""
-    assert len(own_api.requests) == 1
 
 
 def test_range_of_a_small_slow_body_takes_one_call(start, stack):

@@ -96,10 +96,9 @@ def test_advice_protects_a_client_that_keeps_missing(start, own_api):
         "new_parameter": ({"target": "/a?q=up&time={}"}, {"ignore_parameters": ["time"]}, "`time`"),
         "new_header": ({"target": "/a", "X_Lap": "hush{}", "X_Plan": "1"}, {"ignore_headers": ["x-lap"]}, "`x-lap`"),
         "new_credential": ({"target": "/a", "Authorization": "Bearer hush{}"}, {"replace_credentials": True}, "token"),
-        "post_read": ({"target": "/git-upload-pack", "method": "POST"}, {"post_reads": ["/git-*"]}, "path"),
-        "refused": ({"target": "/a", "method": "POST"}, {"post_reads": ["/git-*", "/a"]}, "`allow_writes: true`"),
+        "refused": ({"target": "/a", "method": "POST"}, {"post_reads": ["/a"]}, "`allow_writes: true`"),
     }
-    own_api.routes["/a"] = own_api.routes["/git-upload-pack"] = (200, FRESH, b"{}")
+    own_api.routes["/a"] = (200, FRESH, b"{}")
 
     def send(request, run):
         return call(node.proxy_port, **{name: text.format(run) for name, text in request.items()}).status
@@ -115,6 +114,73 @@ def test_advice_protects_a_client_that_keeps_missing(start, own_api):
         assert send(request, 25) == 200
     own_api.close()
     assert [send(request, 26) for request, _, _ in clients.values()] == [200] * len(clients)
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_post_that_repeats_is_named(start, own_api, is_streamed):
+    [node] = start({"url": own_api.url}, proxy={"bypass": ["/live"]}, policy_defaults=AWAIT_COMMITS)
+    padding = b" " * 100_000 * is_streamed
+    own_api.routes["/orders"] = lambda _: (200, {}, b"%d" % len(own_api.requests))
+    own_api.routes["/ping"] = (200, {}, b"")
+    own_api.routes["/events"] = own_api.routes["/live"] = (200, {}, b"ok")
+    for run in range(5):
+        for path in ("/orders", "/ping", "/live"):
+            call(node.proxy_port, path, "POST", padding + b"{}")
+        call(node.proxy_port, "/events", "POST", padding + b"%d" % run)
+    assert causes(node) == {}
+
+    own_api.routes["/shop/_find"] = (200, {}, [padding, b"docs"] if is_streamed else b"docs")
+
+    def find():
+        return call(node.proxy_port, "/shop/_find", "POST", padding + b"{}").body
+
+    assert [find() for _ in range(3)] == [padding + b"docs"] * 3
+    assert causes(node)["post_read"]["responses"] == 1
+    checked = holdfast(node, "check")
+    assert "`post_reads`" in checked and "Recent URL: api/shop/_find\n" in checked
+    follow_advice(node, "post_read", {"post_reads": ["/*/_find"]})
+    find()
+    own_api.close()
+    assert find() == padding + b"docs"
+
+
+def test_search_is_named_although_its_duration_changes(start, own_api):
+    def search(_):
+        body = json.dumps({"took": len(own_api.requests), "hits": [{"id": 1}]})
+        return 200, {"Content-Encoding": "gzip"}, gzip.compress(body.encode())
+
+    [node] = start({"url": own_api.url})
+    own_api.routes["/books"] = search
+    for _ in range(3):
+        call(node.proxy_port, "/books", "POST", b"{}", Accept_Encoding="gzip")
+    assert list(causes(node)) == ["post_read"]
+
+
+def test_graphql_query_and_safe_method_are_named_at_any_path(start, own_api):
+    [node] = start({"url": own_api.url})
+    own_api.routes["/v2"] = (200, {}, b'{"data": {}}')
+    for query in ("{a}", "mutation {a}", "red shoes"):
+        call(node.proxy_port, "/v2", "POST", json.dumps({"query": query}), Content_Type="application/json")
+    for method in ("PROPFIND", "PUT"):
+        call(node.proxy_port, "/v2", method)
+    assert {name: cause["responses"] for name, cause in causes(node).items()} == {"post": 1, "method": 1}
+
+
+def test_parameter_is_named_only_if_the_response_repeats(start, own_api):
+    [node] = start({"url": own_api.url}, policy_defaults=AWAIT_COMMITS)
+    own_api.routes["/changes"] = lambda request: (200, {}, request.target.encode())
+    own_api.routes["/file"] = (200, {}, b"same")
+    times = range(1799151957702, 1799151957732)
+    for time in times:
+        call(node.proxy_port, f"/changes?since={time}")
+    assert list(causes(node)) == ["miss"]
+    for time in times:
+        call(node.proxy_port, f"/file?{time}")
+    assert "`[0-9]*`" in causes(node)["new_parameter"]["remedy"]
+    follow_advice(node, "new_parameter", {"ignore_parameters": ["[0-9]*"]})
+    call(node.proxy_port, "/file?1")
+    own_api.close()
+    assert call(node.proxy_port, "/file?2").body == b"same"
 
 
 def test_advice_fits_a_cache_for_each_caller(start, own_api):
@@ -194,7 +260,7 @@ def test_refusal_says_why(start, own_api):
     follow_advice(node, "not_read", {"allow_writes": True})
     assert [post(path, {"query": "mutation {a}"}).status for path in own_api.routes] == [200] * 3
     counts = {name: cause["responses"] for name, cause in causes(node).items()}
-    assert counts == {"not_read": 8, "refused": 1, "post_read": 1}
+    assert counts == {"not_read": 8, "refused": 1}
 
 
 def test_recent_urls_are_masked_and_need_a_read_grant(start, own_api, tmp_path, monkeypatch):

@@ -22,9 +22,11 @@ def regions(request):
     return request.getfixturevalue(request.param)
 
 
-def test_leader_fetches_a_far_miss_by_default(from_leader):
+def test_far_miss_calls_the_leaders_region_by_default(from_leader):
     from_leader.serve("/miss", Document())
-    assert [call(node.proxy_port, "/miss").body for node in reversed(from_leader.nodes)] == [b"first"] * 4
+    assert call(from_leader.far.proxy_port, "/miss").body == b"first"
+    until(lambda: all(cached(voter, "/miss") for voter in from_leader.voters))
+    assert [call(node.proxy_port, "/miss").body for node in from_leader.nodes] == [b"first"] * 4
     assert from_leader.reads("/miss") == [HOME]
 
 
@@ -69,7 +71,7 @@ def test_home_miss_serves_the_far_region(from_region):
     ],
     ids=["leader", "rate_limit", "max_concurrent"],
 )
-def test_settings_that_keep_misses_on_the_leader(tmp_path, upstream):
+def test_settings_that_keep_misses_in_the_leaders_region(tmp_path, upstream):
     with two_regions(tmp_path, upstream=upstream) as regions:
         regions.serve("/a", Document())
         assert [call(regions.far.proxy_port, f"/a?{number}").body for number in range(3)] == [b"first"] * 3

@@ -161,11 +161,11 @@ def test_configured_timeout_applies(start, own_api, hang):
     assert call(node.proxy_port, "/a").status == 504
 
 
-def test_reads_under_a_configured_limit_are_the_leaders_calls(start, own_api):
+def test_reads_under_a_configured_limit_leave_from_their_own_node(start, own_api):
     follower, _, leader = start({"url": own_api.url}, upstream={"max_concurrent": 4}, nodes=3)
     own_api.routes["/a"] = (200, NO_STORE, b"own")
-    assert not any(is_passed(follower, own_api) for _ in range(6))
-    assert leader.metric("upstream_calls_total") == 6
+    assert {call(follower.proxy_port, "/a").body for _ in range(6)} == {b"own"}
+    assert [node.metric("upstream_calls_total") for node in (follower, leader)] == [6, 0]
 
 
 def test_error_still_leads_to_the_next_url(start, own_api, stack):

@@ -45,6 +45,7 @@ PUBLIC, ALL = ("`fallback: public`", proxy(fallback="public")), ("`fallback: all
 CASES = {
     "revalidate": Case((200, {"Cache-Control": "no-cache"}, b"{}"), *PUBLIC),
     "status": Case((404, {}, b"{}"), *PUBLIC),
+    "tags": Case((200, FRESH | {"Cache-Tag": ",".join(map(str, range(65)))}, b"{}"), *PUBLIC),
     "no_store": Case((200, {"Cache-Control": "no-store"}, b"{}"), *ALL),
     "private": Case((200, {"Cache-Control": "private"}, b"{}"), *ALL),
     "cookie": Case((200, {"Set-Cookie": "session=1"}, b"{}"), *ALL),
@@ -65,7 +66,8 @@ CASES = {
 def test_setting_protects_the_response(clusters: Clusters, origin: Api, cause: str) -> None:
     case = CASES[cause]
     origin.routes["/graphql"] = origin.routes["/second"] = case.response
-    config = {"upstreams": {"api": {"http": {"url": origin.url}}}} | proxy(upstream="api", allow_writes=True)
+    unprotecting = proxy(upstream="api", allow_writes=True, fallback="none", per_caller=False)
+    config = {"upstreams": {"api": {"http": {"url": origin.url}}}} | unprotecting
     [node] = clusters.start(1, **merged(config, case.config))
     port = node.server.proxy_port
     working = call(port, "/graphql", **case.request)

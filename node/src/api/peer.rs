@@ -13,7 +13,7 @@ use holdfast_proto::{
         FlushFillsResponse, ForwardSetRequest, ForwardSetResponse, Header, PurgeRequest,
         PurgeResponse, ReadRequest, ReadResponse, ReportReadsRequest, ReportReadsResponse,
         ReportUpstreamsRequest, ReportUpstreamsResponse, ReportUsageRequest, ReportUsageResponse,
-        ShareTokenRequest, ShareTokenResponse, TakeTurnRequest, TakeTurnResponse,
+        ShareTokenRequest, ShareTokenResponse, TakeTurnRequest, TakeTurnResponse, TunnelRequest,
         refresh_service_server::{RefreshService, RefreshServiceServer},
     },
     timeline::Millis,
@@ -27,7 +27,7 @@ use crate::{
     access_times::ReadReport,
     cache::{Cache, relay::while_in_service},
     error::Error,
-    refresh::{CallOriginStream, FetchResponseStream, Refresher},
+    refresh::{CallOriginStream, FetchResponseStream, Refresher, TunnelStream},
     request::{
         ForwardedRequest, Operation, Operations,
         auth::{ClientRequest as _, Subject},
@@ -108,9 +108,11 @@ holdfast_proto::serve! {
     impl RefreshService for PeerServer {
         type FetchStream = FetchResponseStream;
         type CallOriginStream = CallOriginStream;
+        type TunnelStream = TunnelStream;
 
         fn fetch(Streaming<FetchRequest>) -> FetchResponseStream;
         fn call_origin(Streaming<CallOriginRequest>) -> CallOriginStream;
+        fn tunnel(Streaming<TunnelRequest>) -> TunnelStream;
         fn flush_fills(FlushFillsRequest) -> FlushFillsResponse;
         fn purge(PurgeRequest) -> PurgeResponse;
         fn report_reads(ReportReadsRequest) -> ReportReadsResponse;
@@ -146,8 +148,19 @@ impl PeerServer {
         Ok(Response::new(
             self.refresher
                 .origin_calls()
-                .serve(replica, first, requests),
+                .serve(&replica, first, requests),
         ))
+    }
+
+    async fn tunnel(
+        &self,
+        request: Request<Streaming<TunnelRequest>>,
+    ) -> Result<Response<TunnelStream>, Status> {
+        let mut requests = request.into_inner();
+        let first = first_message(&mut requests).await?;
+        self.checked(first.header.as_ref())?;
+        let calls = self.refresher.origin_calls();
+        Ok(Response::new(calls.serve_tunnel(&first, requests).await?))
     }
 
     async fn flush_fills(

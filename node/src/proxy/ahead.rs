@@ -91,7 +91,6 @@ impl Proxy {
             has_stored: true,
             fallback: StoredUse::AtOnce,
             id: 0,
-            wait_max: None,
         };
         let calls = self.node.refresher.origin_calls();
         calls.clone().run_detached(|stop| async move {

@@ -192,7 +192,7 @@ impl<'a> CachedRead<'a> {
             self.is_outdated = true;
             read.is_outdated = true;
             read.has_stored = false;
-            read.fallback = StoredUse::Unspecified;
+            read.fallback = StoredUse::Never;
         }
     }
 
@@ -234,20 +234,6 @@ impl<'a> CachedRead<'a> {
                 self.is_outdated |= served.is_none() && *self.lookup.key() == read.key;
                 Ok(step(served))
             }
-            Reply::Filled { revision, held } => {
-                if let Ok(Some(served)) = self
-                    .serve_at(EntryRef::Logged(revision), fetched, operation)
-                    .await
-                {
-                    return Ok(Some(ControlFlow::Break(served)));
-                }
-                let Some(relayed) = Box::pin(held.fetch()).await else {
-                    self.is_outdated = true;
-                    return Ok(Some(ControlFlow::Continue(())));
-                };
-                self.lookup.follow(Some(revision)).await;
-                self.relay(relayed, read, passed_over, operation).await
-            }
             Reply::Response { relayed, revision } => {
                 if let Some(revision) = revision
                     && relayed.disposition == Disposition::Stored
@@ -283,7 +269,7 @@ impl<'a> CachedRead<'a> {
         next.map(Some)
     }
 
-    /// Returns whether an entry is served without asking the leader.
+    /// Returns whether an entry is served without any further decision.
     fn accepts(&self, entry: &Entry) -> bool {
         let answer = &entry.answer;
         let max_age = self.control.max_age.filter(|seconds| *seconds > 0);
@@ -344,13 +330,11 @@ impl<'a> CachedRead<'a> {
         let purge = self.pending_purge(entry);
         let is_too_stale = entry.is_some_and(|entry| self.is_too_stale(entry));
         let fallback = match purge {
-            _ if !self.may_fall_back() || is_too_stale || self.is_outdated => {
-                StoredUse::Unspecified
-            }
+            _ if !self.may_fall_back() || is_too_stale || self.is_outdated => StoredUse::Never,
             None => StoredUse::AfterWait,
             // The stored response lacks a write, so it replaces only a failure, and not a slow response.
             Some(PurgeEffect::Supersede) => StoredUse::AfterFailure,
-            Some(_) => StoredUse::Unspecified,
+            Some(_) => StoredUse::Never,
         };
         let is_unshared = passed_over.is_recent_copy || self.request.settings().is_unshared(key);
         ProxyRead {
@@ -362,7 +346,6 @@ impl<'a> CachedRead<'a> {
             has_stored: entry.is_some() || self.lookup.has_alternative_in_memory(),
             fallback,
             id: self.id,
-            wait_max: None,
         }
     }
 
@@ -382,7 +365,7 @@ impl<'a> CachedRead<'a> {
                 < limit.unwrap_or(self.request.settings().response_timeout)
     }
 
-    /// Serves the response that another node has `found`, or a later one.
+    /// Serves the response that the read has `found`, or a later one.
     async fn serve_at(
         &mut self,
         found: EntryRef,
@@ -493,7 +476,7 @@ impl<'a> CachedRead<'a> {
             let length = relayed.response.headers.get(CONTENT_LENGTH);
             let length = length.and_then(|length| length.to_str().ok()?.parse::<usize>().ok());
             // A response that may yet be stored has outlasted the read's own timeout.
-            let is_overdue = relayed.disposition == Disposition::Unspecified;
+            let is_overdue = relayed.disposition == Disposition::Storable;
             if is_overdue || length.is_none_or(|length| length > READ_AHEAD_BYTES) {
                 // The one deliberate second call: the caller wants a small part of a large response.
                 self.sends_range = true;
@@ -504,17 +487,9 @@ impl<'a> CachedRead<'a> {
             relayed.is_complete = true;
         }
         self.proxy.node.refresher.note_read(&read.key, false);
-        let mut stored = relayed
-            .pending
-            .take()
-            .map(|view| self.lookup.answer_of(&view));
-        stored
-            .iter_mut()
-            .for_each(|answer| self.mark_as_fetched(answer));
         let responder = self.responder();
         let response = responder.relayed(
             relayed,
-            stored,
             passed_over.reason,
             passed_over.is_recent_copy,
             operation,
@@ -522,7 +497,7 @@ impl<'a> CachedRead<'a> {
         Ok(ControlFlow::Break(response.await?))
     }
 
-    /// Passes the request through, because no node that has its shard can take it.
+    /// Passes the request through, because its shard is out of reach.
     async fn pass(&mut self, operation: &Arc<Operation>) -> Result<ProxiedResponse, ProxyError> {
         let stored = self.lookup.find(operation, None).await;
         let has_fallback = self.may_fall_back() && stored.is_ok_and(|entry| entry.is_some());

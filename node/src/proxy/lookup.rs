@@ -198,7 +198,7 @@ impl<'a> EntryLookup<'a> {
     }
 
     /// Describes a pending fill of the key as a stored entry.
-    pub(super) fn answer_of(&self, view: &View) -> v1::Answer {
+    fn answer_of(&self, view: &View) -> v1::Answer {
         self.proxy.cache.reads().answer_of_fill(&self.key, view)
     }
 

@@ -9,7 +9,7 @@
 //!
 //! 1. `cached` has `lookup` find the stored response for the request's variant. A fresh one is served.
 //! 2. Otherwise it describes the read, and hands it to [`crate::refresh::OriginCalls::forward`]. That calls the
-//!    origin once, usually on the leader, decides what becomes of the response, and stores it if it may.
+//!    origin once from this node, decides what becomes of the response, and stores it if it may.
 //! 3. The reply says what to serve: the stored response, the origin's as it arrives, or the stored one in place
 //!    of a failure. `respond` adds the cache's headers, and `selection` applies a range or validators.
 //!
@@ -48,7 +48,7 @@ use self::{
     ahead::CallerRefreshes,
     caller::RequestCredentials,
     pass::PassTerms,
-    protection::{LinkSampler, MissHistory},
+    protection::{BodyHash, LinkSampler, MissHistory, PostHistory},
     respond::not_cached,
     treatment::{RequestParts, Treatment, treatment},
 };
@@ -89,14 +89,13 @@ pub(crate) struct Proxy {
     name: Arc<str>,
     cache: Arc<Cache>,
     node: UsageSources,
-    /// One permit for each byte that streamed responses may buffer, shared by the node's proxies.
-    streams: Arc<Semaphore>,
     refreshes: CallerRefreshes,
     varies: KnownVaries,
     /// One permit for each write whose invalidation is being retried.
     retrying: Semaphore,
     counters: ProxyCounters,
     misses: MissHistory,
+    posts: PostHistory,
     links: LinkSampler,
 }
 
@@ -112,6 +111,8 @@ struct ProxiedRequest {
     /// The plain target with digests in place of the values that may be secrets, if it has any.
     hidden: Option<String>,
     body: PostBody,
+    /// Set if a POST's body streams to the origin, and so is not in `body`.
+    streamed_body: Option<BodyHash>,
     access: UrlAccess,
     /// Whether credentials other than Holdfast's have yet to be sorted.
     has_credentials: bool,
@@ -156,17 +157,15 @@ impl Proxy {
     ) -> Vec<Arc<Self>> {
         let remover = invalidation::url_remover(cache, &node.refresher);
         node.refresher.origin_calls().on_withdrawal(remover);
-        let bytes = node.replicas.memory_budget().responses;
-        let streams = Arc::new(Semaphore::new(bytes.max(relay::CHUNK_BYTES_MAX)));
         let proxy = |name: Arc<str>| Self {
             counters: node.operations.metrics().proxy(&name),
             name,
             cache: cache.clone(),
             node: node.clone(),
-            streams: streams.clone(),
             refreshes: CallerRefreshes::default(),
             varies: KnownVaries::default(),
             misses: MissHistory::default(),
+            posts: PostHistory::default(),
             links: LinkSampler::default(),
             retrying: Semaphore::new(invalidation::RETRYING_MAX),
         };
@@ -188,7 +187,7 @@ impl Proxy {
                 return Ok(not_cached());
             }
             Treatment::Pass(cause) => cause,
-            _ => request.exposure_of_write(),
+            _ => request.exposure_of_method(),
         };
         let operation = request.operation(upload)?;
         let passed = self
@@ -200,7 +199,8 @@ impl Proxy {
                 .map_or_else(|failure| failure.error.code(), |_| Code::Ok),
             "",
         );
-        let proxied = passed?;
+        let mut proxied = passed?;
+        self.watch_post(request, &mut proxied.response);
         let status = proxied.response.status();
         // A signature covers the proxy's host, so the origin usually rejects it.
         let is_missigned = cause == Some(Unprotected::Signed)
@@ -298,7 +298,7 @@ impl Proxy {
             let key = settings.url_key(http, &target);
             // A stranger must not put URLs or advice before the operator.
             if key::check_target(&target).is_ok() && admission.may_read(&key) {
-                self.count_refused(settings, &target, &key);
+                self.count_refused(&key);
             }
             return Err(writes_not_allowed(
                 "Allowed methods: GET, HEAD. If this POST changes nothing, add its path to the proxy's `post_reads` or `graphql`.",
@@ -331,6 +331,7 @@ impl Proxy {
             plain,
             hidden,
             body: PostBody::default(),
+            streamed_body: None,
             account: OnceLock::new(),
             access,
             has_credentials,

@@ -6,7 +6,7 @@ use http::{HeaderValue, Response, request::Parts};
 use http_body_util::Full;
 use tonic::body::Body;
 
-use super::{ProxiedRequest, ProxiedResponse, Proxy, ProxyError};
+use super::{ProxiedRequest, ProxiedResponse, Proxy, ProxyError, relay};
 use crate::{
     api::http::rest::CACHE_STATUS,
     error::Error,
@@ -81,7 +81,11 @@ impl Proxy {
         let body = match origin.body.take_whole() {
             Some(body) if body.is_empty() => Body::empty(),
             Some(body) => Body::new(Full::new(body)),
-            None => self.streamed(origin.body.into_stream(), operation.clone()),
+            None => {
+                let operations = self.node.operations.clone();
+                let reserve = move |bytes| operations.try_reserve_relay(bytes);
+                relay::streamed(origin.body.into_stream(reserve), operation.clone())
+            }
         };
         let mut response = Response::new(body);
         *response.status_mut() = origin.status;
@@ -125,6 +129,7 @@ impl ProxiedRequest {
             idle_timeout: settings.idle_timeout,
             is_slow: false,
             region: None,
+            tunnel: None,
         };
         PassedCall {
             url: self.access.key.clone(),

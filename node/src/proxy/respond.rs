@@ -26,7 +26,7 @@ use crate::{
         proxy::{ProxyOutcome, Unprotected},
         usage::ReadState,
     },
-    upstream::http::reverse::{BodyStream, StoredResponse, is_answer},
+    upstream::http::reverse::{BodyStream, StoredResponse, is_answer, is_challenge},
 };
 
 pub(super) struct Responder<'a> {
@@ -65,12 +65,10 @@ impl Responder<'_> {
         }
     }
 
-    /// Relays a response that is not stored, or only as the `pending` entry. One that `follows_copy` was never
-    /// expected to be.
+    /// Relays a response that is not stored. One that `follows_copy` was never expected to be.
     pub(super) async fn relayed(
         &self,
         mut relayed: Relayed,
-        pending: Option<v1::Answer>,
         reason: ForwardReason,
         follows_copy: bool,
         operation: &Arc<Operation>,
@@ -79,14 +77,14 @@ impl Responder<'_> {
         let response = &mut relayed.response;
         let provenance = Provenance::Upstream(reason, FetchStatus::Succeeded);
         let is_passed = match relayed.disposition {
-            Disposition::Unspecified | Disposition::Stored => {
-                let answer = pending.unwrap_or_else(|| v1::Answer {
+            Disposition::Storable | Disposition::Stored => {
+                let answer = v1::Answer {
                     state: v1::State::Fresh.into(),
                     age_ms: relayed.age_ms,
                     ttl_ms: Some(0),
                     expires_in_ms: Some(0),
                     ..Default::default()
-                });
+                };
                 self.describe(response, &answer, provenance);
                 false
             }
@@ -99,14 +97,13 @@ impl Responder<'_> {
                 is_passed
             }
         };
-        operation.ended(
-            Code::Ok,
-            if is_passed {
-                ""
-            } else {
-                v1::State::Fresh.as_str_name()
-            },
-        );
+        if is_challenge(response.status, &response.headers) {
+            operation.ended(Code::InvalidArgument, "");
+        } else if is_passed {
+            operation.ended(Code::Ok, "");
+        } else {
+            operation.ended(Code::Ok, v1::State::Fresh.as_str_name());
+        }
         if relayed.is_complete
             && request.head.headers.contains_key(RANGE)
             && let Some(stream) = relayed.stream.take()
@@ -183,14 +180,17 @@ impl Responder<'_> {
         let has_missed =
             provenance == Provenance::Upstream(ForwardReason::Miss, FetchStatus::Succeeded);
         match cause {
+            _ if self.request.loses_challenge(response) => self
+                .proxy
+                .count_protection(self.request, Some(Unprotected::Status)),
             _ if !is_answer(response.status) => {}
-            None if has_missed => self.proxy.count_miss(self.request),
+            None if has_missed => self.proxy.count_miss(self.request, response),
             _ => self.proxy.count_protection(self.request, cause),
         }
         self.proxy.sample_links(self.request, response);
     }
 
-    /// Receives a whole body from another node, so that a range can be cut from it.
+    /// Receives a whole body, so that a range can be cut from it.
     async fn collect(
         &self,
         stream: BodyStream,
@@ -225,7 +225,7 @@ impl Responder<'_> {
             Some(stream) => {
                 let mut streamed = Response::new(Body::empty());
                 if head.method != Method::HEAD {
-                    *streamed.body_mut() = self.proxy.streamed(stream, operation.clone());
+                    *streamed.body_mut() = relay::streamed(stream, operation.clone());
                 }
                 *streamed.status_mut() = response.status;
                 *streamed.headers_mut() = response.headers;

@@ -5,10 +5,11 @@ use std::{io, sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use holdfast_proto::{limits::CLIENT_MESSAGE_BYTES_MAX, reason};
+use http::Method;
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, StreamBody};
 
-use super::{ProxiedRequest, caller_body::CallerBody, method_of};
+use super::{ProxiedRequest, caller_body::CallerBody, method_of, protection::BodyHash};
 use crate::{
     api::{http::AdmittedRequest, layer::RequestBody},
     error::Error,
@@ -31,7 +32,9 @@ pub(super) async fn receive(
     let length = body.size_hint().exact();
     let is_small = length.is_some_and(|length| length <= READ_AHEAD_BYTES as u64);
     if request.changes_origin() && !request.http().signs_bodies() && !is_small {
-        let upload = begin_stream(body, &operation, request.settings().idle_timeout).await;
+        let hash = (request.head.method == Method::POST).then(BodyHash::default);
+        request.streamed_body = hash.clone();
+        let upload = begin_stream(body, hash, &operation, request.settings().idle_timeout).await;
         let upload = upload.inspect_err(|error| request.record_failure(error))?;
         return Ok((operation, Some(upload)));
     }
@@ -56,6 +59,7 @@ pub(super) async fn receive(
 /// Many origins need a `Content-Length`, so a body without one is buffered as far as the request buffers allow.
 async fn begin_stream(
     mut body: CallerBody,
+    hash: Option<BodyHash>,
     operation: &Operation,
     idle_timeout: Duration,
 ) -> Result<Upload, Error> {
@@ -89,8 +93,11 @@ async fn begin_stream(
     // Each part would become a chunk of its own, however large the caller's chunks are.
     let group = if length.is_some() { 1 } else { CHUNK_PARTS_MAX };
     let groups = tokio_stream::StreamExt::chunks_timeout(parts, group, CHUNK_DELAY_MAX);
-    let parts = groups.map(|parts| {
+    let parts = groups.map(move |parts| {
         let parts: Vec<Bytes> = parts.into_iter().collect::<io::Result<_>>()?;
+        if let Some(hash) = &hash {
+            parts.iter().for_each(|part| hash.add(part));
+        }
         Ok(Frame::data(match &parts[..] {
             [only] => only.clone(),
             all => all.concat().into(),

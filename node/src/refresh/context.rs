@@ -8,6 +8,7 @@ use tokio::sync::watch;
 
 use crate::{
     policy::rules::{CurrentRules, Rules},
+    request::Operations,
     telemetry::metrics::Metrics,
 };
 
@@ -15,6 +16,7 @@ pub(crate) struct NodeContext {
     pub(super) replicas: Arc<Replicas>,
     pub(super) rules: CurrentRules,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) operations: Arc<Operations>,
     pub(super) clock: Clock,
     pub(super) tasks: Tasks,
     /// Signals a reload of the rules.
@@ -125,6 +127,12 @@ impl NodeContext {
         let (shards, serving) = (self.replicas.data_shards(), self.replicas.serving());
         let with_slots = serving.iter().filter(|it| shards.contains(&it.shard()));
         with_slots.cloned().collect()
+    }
+
+    /// Returns whether a member is in another region than this node.
+    pub(super) fn is_far(&self, member: u64) -> bool {
+        let peers = self.replicas.borrowed_peers();
+        peers.is_some_and(|peers| peers.is_in_another_region(member))
     }
 
     /// Estimates how long a command takes from this node to a shard's leader.

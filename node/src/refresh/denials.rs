@@ -108,7 +108,11 @@ impl Denials {
     pub(crate) fn succeeded(&self, key: &Key, began: Duration, now: Duration) -> bool {
         let table = &mut *self.0.lock();
         table.note_key(key);
-        if table.is_empty() {
+        let is_denied_since = table
+            .streak
+            .get(key)
+            .is_some_and(|denial| denial.at > began);
+        if table.is_empty() || is_denied_since {
             return false;
         }
         table.forget(key);

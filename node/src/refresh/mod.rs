@@ -14,7 +14,7 @@
 //!   That also holds the responses that proxies serve ahead of their commit.
 //!
 //! Outside failover mode, and apart from a proxy's calls, only the leader of a key's shard calls the upstream,
-//! with at most one flight per key and term. A fetch that fails, or that a newer write overtakes, leaves the stored value
+//! with at most one flight per key and term, besides silent ones. A fetch that fails, or that a newer write overtakes, leaves the stored value
 //! unchanged. All queues and waits are bounded. A node that does not hold a key's shard only reports
 //! reads and invalidations to the leader, again outside failover mode.
 
@@ -77,8 +77,8 @@ pub(crate) use self::{
         outcome::{FetchConsistency, FetchReport, FetchTerms, FetchTimes, NOT_FOUND_TYPE},
     },
     proxy::{
-        Disposition, EntryRef, Fault, OriginCalls, PassedCall, ProxyRead, Relayed, Reply,
-        StoredUse, peer::CallOriginStream,
+        CallOriginStream, Disposition, EntryRef, Fault, OriginCalls, PassedCall, ProxyRead,
+        Relayed, Reply, StoredUse, TunnelStream,
     },
     remote::server::FetchResponseStream,
 };

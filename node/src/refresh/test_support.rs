@@ -208,11 +208,13 @@ impl Node {
         let policies = Policies::from_iter([policy.clone()]);
         let upstreams = Upstreams::from_iter([upstream("u", origin)]);
         let rules = Rules::new(policies, upstreams).current();
+        let operations = Operations::new(Limits::default(), metrics.clone(), clock.clone());
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),
             metrics.clone(),
-            clock.clone(),
+            operations.clone(),
+            clock,
         );
         let settings = cache::Settings {
             session_wait: Duration::ZERO,
@@ -222,9 +224,8 @@ impl Node {
             rules,
             refresher.clone(),
             settings,
-            metrics.clone(),
+            metrics,
         );
-        let operations = Operations::new(Limits::default(), metrics, clock);
         let server = tonic::transport::Server::builder()
             .add_service(replicas.replica_service())
             .add_service(replicas.membership_service())
@@ -357,6 +358,7 @@ pub(super) fn limited(name: &str, origin: &Origin, limits: upstream::Limits) -> 
     let spec = HttpSpec {
         bounds: Bounds {
             fetch_timeout: Duration::from_secs(60),
+            late_timeout: None,
             ..Bounds::default()
         },
         ..HttpSpec::new(UrlTemplate::parse(&origin.url).unwrap())

@@ -25,7 +25,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_proto::limits::{CLIENT_MESSAGE_BYTES_MAX, DEADLINE_DEFAULT};
+use holdfast_proto::limits::{CLIENT_MESSAGE_BYTES_MAX, DEADLINE_DEFAULT, VALUE_BYTES_MAX};
 use holdfast_raft::{
     Clock, Deadline,
     stripe::{StripedArc, StripedHandle},
@@ -86,6 +86,8 @@ pub struct Load {
     disk_reads: ByteBudget,
     watches: Arc<WatchBuffers>,
     answers: ByteBudget,
+    /// The read buffers of bodies that proxies relay. Nothing waits for it.
+    relays: ByteBudget,
     /// The values among `answers` that several responses may be sending.
     shared: SharedValues,
     answers_refused: AtomicU64,
@@ -196,6 +198,7 @@ impl Load {
             backlogs: ByteBudget::new(limits.request_bytes / 2),
             disk_reads: ByteBudget::with_passing(disk_read_bytes, disk_read_bytes / 2),
             answers: ByteBudget::with_passing(limits.answer_bytes, limits.answer_bytes / 2),
+            relays: ByteBudget::new(limits.answer_bytes),
             shared: SharedValues::default(),
             answers_refused: AtomicU64::new(0),
             holders: PermitHolders::default(),
@@ -241,6 +244,20 @@ impl Load {
 
     pub(crate) fn backlogs(&self) -> &ByteBudget {
         &self.backlogs
+    }
+
+    pub(super) fn relays(&self) -> &ByteBudget {
+        &self.relays
+    }
+
+    /// Reserves response buffers for a body that a proxy has fetched, if that leaves room for the largest hit. A
+    /// reader may therefore wait for a hit's space while it holds such a body.
+    pub(crate) fn try_reserve_fetched(&self, bytes: usize) -> Option<Reservation> {
+        let with_room = bytes + VALUE_BYTES_MAX.max(self.answers.limit() / 4);
+        let mut reserved = Reservation::default();
+        let fits =
+            with_room <= self.answers.limit() && self.answers.try_cover(&mut reserved, with_room);
+        fits.then(|| reserved.split(bytes))
     }
 
     /// Returns how many responses timed out waiting for buffer space.

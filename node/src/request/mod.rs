@@ -46,7 +46,10 @@ pub use self::{
 use crate::{
     net,
     policy::rules::Rules,
-    telemetry::{methods::Kind, metrics::Metrics},
+    telemetry::{
+        methods::Kind,
+        metrics::{Metrics, ProxyBudget},
+    },
 };
 
 /// How often the node looks for clients that do not read their responses.
@@ -136,6 +139,22 @@ impl Operations {
         let deadline = self.clock.deadline(DEADLINE_DEFAULT);
         permit.reserve_response(bytes, &deadline).await.ok()?;
         Some(permit)
+    }
+
+    /// Reserves the read buffers of a body that a proxy relays, without waiting.
+    pub(crate) fn try_reserve_relay(&self, bytes: usize) -> Option<Reservation> {
+        let mut reserved = Reservation::default();
+        if !self.load.relays().try_cover(&mut reserved, bytes) {
+            self.budget_exhausted(ProxyBudget::Relays);
+            return None;
+        }
+        Some(reserved)
+    }
+
+    /// Has `holdfast check` name a budget for the next minute, and counts its refusal.
+    pub(crate) fn budget_exhausted(&self, budget: ProxyBudget) {
+        self.metrics
+            .budget_exhausted(budget, self.clock.monotonic());
     }
 
     /// Returns how long the body of a request may take.

@@ -20,7 +20,10 @@ mod tests;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use futures::future::{BoxFuture, join_all};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, join_all},
+};
 use holdfast_raft::{
     Clock, IdentityError, LogKept, Membership, MemoryBudget, OpenError, Options, PeerLinks,
     Replicas, Stores, harness,
@@ -88,7 +91,7 @@ const CLIENTS_TIMEOUT: Duration = Duration::from_millis(2000);
 const FETCH_GRACE: Duration = Duration::from_millis(1000);
 const WATCHES_TIMEOUT: Duration = Duration::from_millis(100);
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Applies twice, within the leader transfer and within the wait for clients.
+/// Applies within the leader transfer, and within the wait for clients.
 const FILLS_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(3000);
 /// Bounds the whole shutdown, even if a step hangs.
@@ -244,10 +247,12 @@ impl Node {
             .with_history(SourceHistory::new(&replicas))
             .with_counters(&metrics)
             .current();
+        let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),
             metrics.clone(),
+            operations.clone(),
             clock.clone(),
         );
         let settings = cache::Settings {
@@ -261,7 +266,6 @@ impl Node {
             metrics.clone(),
         );
 
-        let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
         let readiness = Readiness::new(replicas.clone());
         let listeners = Listeners::new(&config.limits, &clock);
         let shown = Arc::new(AdminState {
@@ -350,25 +354,32 @@ impl Node {
     async fn end(self) {
         // Watches never end by themselves; their clients resume on another node.
         within(WATCHES_TIMEOUT, "closing watches", self.parts.cache.stop()).await;
-        let servers = [Some(self.client), self.resp, self.proxies]
-            .into_iter()
-            .flatten();
-        let stopped = join_all(servers.map(|server| server.stop(CLIENTS_TIMEOUT)));
-        let origin_calls = self.parts.refresher.origin_calls();
-        let mut clients = Box::pin(async { _ = tokio::join!(stopped, origin_calls.drained()) });
+        let stop = |servers: [Option<ServerHandle>; 2]| {
+            let servers = servers.into_iter().flatten();
+            let stopped =
+                join_all(servers.map(|server: ServerHandle| server.stop(CLIENTS_TIMEOUT)));
+            Box::pin(stopped.map(drop)).shared()
+        };
+        let clients = stop([Some(self.client), self.resp]);
+        let proxies = stop([self.proxies, None]);
+        let refresher = &self.parts.refresher;
+        let drained = async {
+            _ = tokio::time::timeout(FETCH_GRACE, clients.clone()).await;
+            flush_fills(refresher).await;
+            // A proxy would send the request of a cancelled call again.
+            proxies.clone().await;
+            flush_fills(refresher).await;
+        };
         let refresh = async {
-            flush_fills(&self.parts.refresher).await;
+            _ = tokio::time::timeout(CLIENTS_TIMEOUT, drained).await;
             within(
                 REFRESH_TIMEOUT,
                 "stopping background refresh",
-                self.parts.refresher.stop(),
+                refresher.stop(),
             )
             .await;
         };
-        match tokio::time::timeout(FETCH_GRACE, &mut clients).await {
-            Ok(()) => refresh.await,
-            Err(_) => _ = tokio::join!(clients, refresh),
-        }
+        tokio::join!(clients.clone(), proxies.clone(), refresh);
         // Only the wait is bounded. A cancelled close would keep the log locked until the process ends.
         let replicas = self.parts.replicas.clone();
         let closing = task::spawn(async move { replicas.close().await });

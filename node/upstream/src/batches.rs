@@ -6,7 +6,7 @@
 //! ```
 //! A batch is formed when it is sent, so it grows while waiting for a permit or the rate limit.
 //! Each result goes only to its own key, and a call is cancelled once all its fetches are dropped.
-//! Keys are not deduplicated here: `refresh` runs at most one fetch per key.
+//! Keys are not deduplicated here: `refresh` starts a key's next fetch only after its last has ended or gone silent.
 
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
@@ -16,11 +16,15 @@ use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_runtime::{clock::Clock, task};
 use http::HeaderMap;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
+use tokio::sync::{Notify, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Bounds, CallAllowance, Content, FetchFailed, FetchParams, Fetched, Limits, Parts, Source,
-    UpstreamEvent, cause, limits::CallSlots, postgres::Subscriber,
+    UpstreamEvent,
+    calls::{CallPermit, Calls, is_response},
+    cause,
+    postgres::Subscriber,
 };
 
 /// Multiplies the batch wait for background refreshes, which can afford to wait for a fuller batch.
@@ -82,7 +86,7 @@ struct BatchQueue<S> {
     bounds: Bounds,
     limits: Limits,
     clock: Clock,
-    calls: CallSlots,
+    calls: Arc<Calls>,
     allowance: Arc<CallAllowance>,
     state: Mutex<QueueState>,
     /// Wakes the dispatcher when a batch is full or the flush time moves earlier.
@@ -108,6 +112,7 @@ struct QueuedFetch {
     headers: HeaderMap,
     /// When this fetch stops waiting for the batch to fill.
     flush_at: Duration,
+    silence: Option<CancellationToken>,
     answer: oneshot::Sender<KeyResult>,
 }
 
@@ -132,7 +137,7 @@ impl<S: BatchSource> Batches<S> {
             bounds,
             limits: parts.limits,
             clock: parts.shared.clock.clone(),
-            calls: parts.call_slots(),
+            calls: parts.calls(bounds),
             allowance: parts.allowance(),
             state: Mutex::default(),
             wake: Notify::new(),
@@ -147,8 +152,11 @@ impl<S: BatchSource> Source for Batches<S> {
             let wanted = BatchKey::of(params);
             if queue.limits.batch.keys == 1 {
                 // The fetch timeout starts once the permit is held.
-                let _call = queue.calls.acquire().await;
-                let answers = queue.ask(&[wanted], params.headers).await?;
+                let permit = queue.calls.acquire().await;
+                let on_silence = || params.report_silence();
+                let answers = queue
+                    .ask(permit, &[wanted], params.headers, on_silence)
+                    .await?;
                 return answers.into_iter().next().unwrap_or_else(gone);
             }
             let wait_factor = if params.is_waited_for {
@@ -156,10 +164,7 @@ impl<S: BatchSource> Source for Batches<S> {
             } else {
                 BACKGROUND_WAIT_FACTOR
             };
-            match queue
-                .join(wanted, params.headers.clone(), wait_factor)
-                .await
-            {
+            match queue.join(wanted, params, wait_factor).await {
                 Ok(result) => result.map_err(|(failed, cause)| failed.because(cause)),
                 Err(_) => gone(),
             }
@@ -196,10 +201,11 @@ impl<S: BatchSource> BatchQueue<S> {
     fn join(
         self: &Arc<Self>,
         wanted: BatchKey,
-        headers: HeaderMap,
+        params: FetchParams<'_>,
         wait_factor: u32,
     ) -> oneshot::Receiver<KeyResult> {
         let (answer, answered) = oneshot::channel();
+        let headers = params.headers.clone();
         let mut state = self.state.lock();
         let flush_at = self.clock.monotonic() + self.limits.batch.wait * wait_factor;
         let is_first = state.flush_at.is_none_or(|first| flush_at < first);
@@ -210,6 +216,7 @@ impl<S: BatchSource> BatchQueue<S> {
             wanted,
             headers,
             flush_at,
+            silence: params.silence.cloned(),
             answer,
         });
         if is_first || state.queue.len() >= self.limits.batch.keys {
@@ -225,13 +232,11 @@ impl<S: BatchSource> BatchQueue<S> {
     async fn dispatch(self: Arc<Self>) {
         while self.has_queued() {
             self.gather().await;
-            let Some(call) = self.calls.acquire().await else {
-                return;
-            };
+            let permit = self.calls.acquire().await;
             self.wait_for_rate_limit().await;
             let batch = self.take();
             if !batch.is_empty() {
-                task::spawn(self.clone().call(batch, call));
+                task::spawn(self.clone().call(batch, permit));
             }
         }
     }
@@ -294,15 +299,20 @@ impl<S: BatchSource> BatchQueue<S> {
         taken
     }
 
-    async fn call(self: Arc<Self>, batch: Vec<QueuedFetch>, _call: OwnedSemaphorePermit) {
+    async fn call(self: Arc<Self>, mut batch: Vec<QueuedFetch>, permit: CallPermit) {
         let headers = batch.first().map(|queued| queued.headers.clone());
         let headers = headers.unwrap_or_default();
+        let silences: Vec<_> = batch
+            .iter_mut()
+            .filter_map(|queued| queued.silence.take())
+            .collect();
+        let on_silence = || silences.iter().for_each(CancellationToken::cancel);
         let (wanted, mut senders): (Vec<_>, Vec<_>) = batch
             .into_iter()
             .map(|queued| (queued.wanted, queued.answer))
             .unzip();
         let (fetched, causes) = tokio::select! {
-            captured = cause::capture(self.ask(&wanted, &headers)) => captured,
+            captured = cause::capture(self.ask(permit, &wanted, &headers, on_silence)) => captured,
             () = all_closed(&mut senders) => return,
         };
         let answers = fetched.unwrap_or_else(|failed| vec![Err(failed); senders.len()]);
@@ -314,13 +324,21 @@ impl<S: BatchSource> BatchQueue<S> {
     /// Calls the source, enforcing the timeout, the size limit and one result per key.
     async fn ask(
         &self,
+        permit: CallPermit,
         wanted: &[BatchKey],
         headers: &HeaderMap,
+        on_silence: impl FnOnce(),
     ) -> Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed> {
-        let deadline = self.clock.deadline(self.bounds.fetch_timeout);
-        let fetched = deadline
-            .limit(self.source.fetch_batch(wanted, headers))
-            .await;
+        let deadline = self.clock.deadline(self.bounds.time_limit());
+        let call = async {
+            let fetched = deadline
+                .limit(self.source.fetch_batch(wanted, headers))
+                .await;
+            fetched.unwrap_or(Err(FailureClass::Timeout.into()))
+        };
+        let has_response =
+            |fetched: &Result<Vec<_>, FetchFailed>| fetched.iter().flatten().any(is_response);
+        let fetched = permit.run(call, has_response, on_silence).await;
         let mut answers = fetched.unwrap_or(Err(FailureClass::Timeout.into()))?;
         if answers.len() != wanted.len() {
             return Err(FailureClass::Malformed.into());
@@ -450,6 +468,7 @@ mod tests {
             headers: &HeaderMap::new(),
             known: None,
             is_waited_for: !key.starts_with(b"ahead/"),
+            silence: None,
         };
         let fetched = batches.fetch(params).await?;
         Ok(fetched.into_value().unwrap().body)

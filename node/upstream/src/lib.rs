@@ -31,6 +31,7 @@ pub mod tls;
 mod allowance;
 mod bodies;
 mod body;
+mod calls;
 mod coding;
 mod feed;
 mod fetched;
@@ -52,11 +53,12 @@ use ::http::HeaderMap;
 use futures::{future::BoxFuture, stream::BoxStream};
 use holdfast_proto::{
     Key,
-    limits::FETCH_TIMEOUT_MAX,
     peer::{CallQuota, Validators},
+    v1::FailureClass,
 };
 use holdfast_runtime::clock::Clock;
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
 pub use self::{
@@ -68,10 +70,10 @@ pub use self::{
 };
 use self::{
     bodies::{BUDGET_BYTES, BodyBudget, BodyWorkers},
+    calls::Calls,
     file::{FileSpec, InvalidFile},
     grpc::{GrpcSpec, InvalidGrpc},
     http::{Http, HttpSpec, InvalidHttp, OwnListeners, auth::TokenExchange},
-    limits::CallSlots,
     no_store::NoStoreTracker,
     postgres::{InvalidPostgres, PostgresSpec, ResultTags, Subscriber},
     redis::{InvalidRedis, RedisSpec},
@@ -162,6 +164,11 @@ pub trait Source: fmt::Debug + Send + Sync {
         0
     }
 
+    /// Returns whether an [`Embedded`] source ends its own calls in time, as under an explicit `fetch_timeout`.
+    fn has_own_timeout(&self) -> bool {
+        false
+    }
+
     /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
     fn cut_backoff_short(&self) {}
 
@@ -201,6 +208,8 @@ pub struct FetchParams<'q> {
     pub known: Option<&'q Validators>,
     /// False for a background refresh, which no reader is waiting for.
     pub is_waited_for: bool,
+    /// Is cancelled when the upstream's silence counts as a failure, although the call goes on.
+    pub silence: Option<&'q CancellationToken>,
 }
 
 /// State shared by all upstreams of a node.
@@ -240,6 +249,8 @@ pub struct Upstream {
     name: String,
     kind: &'static str,
     source: Arc<dyn Source>,
+    /// `None` if no call can be late, or the source has its own, because it batches.
+    calls: Option<Arc<Calls>>,
     result_tags: Option<ResultTags>,
     /// The source, if a proxy can use it.
     http: Option<Arc<Http>>,
@@ -283,13 +294,24 @@ impl<'q> FetchParams<'q> {
             headers,
             known,
             is_waited_for: true,
+            silence: None,
+        }
+    }
+
+    fn report_silence(&self) {
+        if let Some(silence) = self.silence {
+            silence.cancel();
         }
     }
 }
 
 impl Parts<'_> {
-    fn call_slots(&self) -> CallSlots {
-        CallSlots::new(self.limits.max_concurrent, self.shared.share.clone())
+    fn calls(&self, bounds: Bounds) -> Arc<Calls> {
+        Calls::new(
+            self.limits.max_concurrent,
+            self.shared.share.clone(),
+            bounds,
+        )
     }
 
     fn allowance(&self) -> Arc<CallAllowance> {
@@ -304,10 +326,11 @@ impl Kind for Embedded {
     }
 
     fn bounds(&self) -> Bounds {
+        let default = Bounds::default();
         Bounds {
-            fetch_timeout: FETCH_TIMEOUT_MAX,
+            late_timeout: default.late_timeout.filter(|_| !self.0.has_own_timeout()),
             max_body_bytes: u64::MAX,
-            ..Bounds::default()
+            ..default
         }
     }
 
@@ -394,8 +417,16 @@ impl Upstream {
             Spec::Postgres(spec) => spec.result_tags.clone(),
             _ => None,
         };
+        let bounds = kind.bounds();
+        let calls = match spec {
+            Spec::Http(_) | Spec::File(_) | Spec::Embedded(_) => {
+                bounds.late_timeout.map(|_| parts.calls(bounds))
+            }
+            Spec::Grpc(_) | Spec::Redis(_) | Spec::Postgres(_) => None,
+        };
         Ok(Self {
             source,
+            calls,
             result_tags,
             http,
             has_notifications: AtomicBool::new(false),
@@ -500,7 +531,13 @@ impl Upstream {
 
     /// See [`Source::fetch`].
     pub async fn fetch(&self, params: FetchParams<'_>) -> FetchResult {
-        self.source.fetch(params).await
+        let Some(calls) = &self.calls else {
+            return self.source.fetch(params).await;
+        };
+        let permit = calls.acquire().await;
+        let fetch = self.source.fetch(params);
+        let fetched = permit.run(fetch, calls::is_response, || params.report_silence());
+        fetched.await.unwrap_or(Err(FailureClass::Timeout.into()))
     }
 }
 

@@ -82,8 +82,8 @@ impl Default for LimitShare {
 }
 
 impl LimitShare {
-    /// Returns the share of a node that leads `led` of the `shards`. A node that leads none makes no
-    /// calls, and is given the share with which it would start.
+    /// Returns the share of a node that leads `led` of the `shards`. A node that leads none is given
+    /// the share with which it would start.
     pub fn new(led: u32, shards: u32) -> Self {
         let shards = shards.max(1);
         let led = led.clamp(1, shards);
@@ -205,8 +205,10 @@ impl Rate {
 /// Limits on one fetch, for every kind of upstream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// Covers the whole fetch, from the DNS lookup to the last byte.
+    /// A fetch counts as failed after this long, from the DNS lookup to the last byte.
     pub fetch_timeout: Duration,
+    /// It then goes on until it is this old. `None` if the configuration has set `fetch_timeout`.
+    pub late_timeout: Option<Duration>,
     /// Covers DNS, connecting and the TLS handshake.
     pub connect_timeout: Duration,
     /// Whether the configuration has set `connect_timeout`.
@@ -215,10 +217,18 @@ pub struct Bounds {
     pub max_body_bytes: u64,
 }
 
+impl Bounds {
+    /// Returns how long a call may run.
+    pub fn time_limit(&self) -> Duration {
+        self.late_timeout.unwrap_or(self.fetch_timeout)
+    }
+}
+
 impl Default for Bounds {
     fn default() -> Self {
         Self {
             fetch_timeout: Duration::from_secs(4),
+            late_timeout: Some(Duration::from_secs(60)),
             connect_timeout: Duration::from_secs(2),
             is_connect_timeout_explicit: false,
             max_body_bytes: 8 << 20,

@@ -84,6 +84,10 @@ pub(super) const BY_CONDITION: &[(Condition, &str)] = &[
         Condition::ResultsUnstorable,
         "Their old values were removed, so every read of these keys runs its loader. The log of {} names some keys, and the application's log has each error. Return a smaller value or raise `max_value_bytes` in the key's policy, give a result at most 64 tags of 1 to 256 bytes, or make room if the disk or a quota is full.",
     ),
+    (
+        Condition::BudgetExhausted,
+        "Slow callers or a slow origin hold its proxies' memory. Raise `memory.limit` on {} and restart it, or spread the callers over more nodes.",
+    ),
 ];
 
 pub(super) fn advice(problem: &NodeProblem, node: &NodeStatus, has_leaders: bool) -> String {

@@ -68,6 +68,7 @@ conditions! {
     MoveBlocked: Warning,
     ForeignCluster: Warning,
     ResultsUnstorable: Warning,
+    BudgetExhausted: Warning,
 }
 
 impl Condition {

@@ -18,7 +18,11 @@ use std::sync::Arc;
 
 use holdfast_proto::ShardId;
 
-pub use self::api::{ReadPosition, Replica, lookup::Inspected, read::ReadRequirement};
+pub use self::api::{
+    ReadPosition, Replica,
+    lookup::{EntryChange, Inspected},
+    read::ReadRequirement,
+};
 pub(crate) use self::{
     api::{evict, write},
     forward::RemoteWriter,

@@ -51,8 +51,8 @@ use holdfast_proto::{
         ReportRequest, ReportResponse, ReportUpstreamsRequest, ReportUpstreamsResponse,
         ReportUsageRequest, ReportUsageResponse, ShareTokenRequest, ShareTokenResponse,
         SyncScriptsRequest, SyncScriptsResponse, TakeTurnRequest, TakeTurnResponse,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
-        membership_service_client::MembershipServiceClient,
+        TransferLeaderRequest, TransferLeaderResponse, TunnelRequest, TunnelResponse, VoteRequest,
+        VoteResponse, membership_service_client::MembershipServiceClient,
         redis_service_client::RedisServiceClient, refresh_service_client::RefreshServiceClient,
         replica_service_client::ReplicaServiceClient,
     },
@@ -233,7 +233,7 @@ impl Peers {
         }
     }
 
-    /// Opens the stream of one proxied call to a member, over the connection with this number. The first
+    /// Opens a stream of a proxy's claims to a member, over the connection with this number. The first
     /// request must carry the header. The caller limits the wait.
     pub async fn open_origin_call(
         &self,
@@ -249,6 +249,19 @@ impl Peers {
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         Ok(client.call_origin(requests).await?.into_inner())
+    }
+
+    /// Opens a connection to an upstream through a member. The first request must carry the header. The caller
+    /// limits the wait.
+    pub async fn open_tunnel(
+        &self,
+        to: u64,
+        requests: impl Stream<Item = TunnelRequest> + Send + 'static,
+    ) -> Result<Streaming<TunnelResponse>, CallError> {
+        let address = self.address_of(to)?;
+        let channel = self.channels.to(&address, ChannelPurpose::Tunnel);
+        let mut client = RefreshServiceClient::new(channel);
+        Ok(client.tunnel(requests).await?.into_inner())
     }
 
     /// Opens a stream of calls for keys to a holder. The caller limits the wait.

@@ -16,7 +16,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The HTTP/2 window: the bandwidth-delay product of a fast link to a distant region.
 const WINDOW_BYTES: u32 = 16 << 20;
-/// The receiver's credit bounds each stream of a proxy. Those that are not being read must not block the others.
+/// What a tunnel buffers for a caller who does not read.
+const TUNNEL_WINDOW_BYTES: u32 = 2 << 20;
+/// Streams that are not being read must not block the others.
 ///
 /// `h2` also ends a connection whose small frames for cancelled calls add up to half of its window.
 const READS_WINDOW_BYTES: u32 = 1 << 30;
@@ -34,8 +36,10 @@ pub enum ChannelPurpose {
     Bulk,
     /// Relayed watches, which may be more than one connection can carry. Each number has its own.
     Watch(usize),
-    /// A proxy's calls, one stream for each that is in flight. Each number has a connection of its own.
+    /// A proxy's claims, one stream for each that is held. Each number has a connection of its own.
     Proxy(usize),
+    /// Connections to upstreams, one stream for each.
+    Tunnel,
 }
 
 pub(super) struct Channels {
@@ -65,8 +69,14 @@ impl Channels {
         let channel = match purpose {
             ChannelPurpose::Watch(_) => dial(address, &self.links),
             ChannelPurpose::Fetch | ChannelPurpose::Proxy(_) => {
-                dial_with(address, &self.links, READS_WINDOW_BYTES)
+                dial_with(address, &self.links, WINDOW_BYTES, READS_WINDOW_BYTES)
             }
+            ChannelPurpose::Tunnel => dial_with(
+                address,
+                &self.links,
+                TUNNEL_WINDOW_BYTES,
+                READS_WINDOW_BYTES,
+            ),
             ChannelPurpose::Append
             | ChannelPurpose::Forward
             | ChannelPurpose::Control
@@ -82,7 +92,8 @@ impl Channels {
             ChannelPurpose::Control
             | ChannelPurpose::Fetch
             | ChannelPurpose::Watch(_)
-            | ChannelPurpose::Proxy(_) => PeerChannel::unpaced(channel),
+            | ChannelPurpose::Proxy(_)
+            | ChannelPurpose::Tunnel => PeerChannel::unpaced(channel),
         };
         open.insert((address.to_owned(), purpose), channel.clone());
         channel
@@ -101,10 +112,15 @@ impl Channels {
 /// Creates a lazy channel that resolves its host name at each dial. A failed dial fails the waiting
 /// requests, and the next request dials again.
 pub(super) fn dial(address: &str, links: &Arc<PeerLinks>) -> Channel {
-    dial_with(address, links, WINDOW_BYTES)
+    dial_with(address, links, WINDOW_BYTES, WINDOW_BYTES)
 }
 
-fn dial_with(address: &str, links: &Arc<PeerLinks>, connection_window: u32) -> Channel {
+fn dial_with(
+    address: &str,
+    links: &Arc<PeerLinks>,
+    stream_window: u32,
+    connection_window: u32,
+) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .unwrap_or_else(|_| Endpoint::from_static("http://address.invalid"));
     let links = links.clone();
@@ -114,7 +130,7 @@ fn dial_with(address: &str, links: &Arc<PeerLinks>, connection_window: u32) -> C
         .keep_alive_while_idle(true)
         // A response that crosses the cancellation of its call counts as an error, for the life of the connection.
         .http2_max_local_error_reset_streams(None)
-        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(stream_window)
         .initial_connection_window_size(connection_window)
         .connect_with_connector_lazy(tower::service_fn(move |to| connect(to, links.clone())))
 }

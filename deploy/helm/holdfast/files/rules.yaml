@@ -488,6 +488,16 @@ groups:
             Every read of these keys runs its loader. The nodes' logs name some keys, and the application's log has each error.
             Return a smaller value or raise `max_value_bytes`, give a result at most 64 tags, or make room on a full disk.
 
+      - alert: HoldfastBudgetExhausted
+        expr: sum by (cluster, namespace, job, instance, budget) (increase(holdfast_budget_refusals_total[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has exhausted its budget for {{ $labels.budget }}"
+          description: >-
+            Slow callers or a slow origin hold its proxies' memory. Run `holdfast check` for the effect. Raise `memory.limit`,
+            or spread the callers over more nodes.
+
       # Counts values served after their `stale_while_revalidate` window.
       - alert: HoldfastOldValuesServed
         expr: |

@@ -5,9 +5,13 @@ use http::{
     HeaderMap, HeaderName, HeaderValue,
     header::{HOST, SET_COOKIE},
 };
+use url::form_urlencoded;
 
 use crate::{
-    policy::{proxy::ProxySettings, rules::Rules},
+    policy::{
+        proxy::{BARE_NUMBER, ProxySettings, is_bare_number},
+        rules::Rules,
+    },
     telemetry::metrics::proxy::Unprotected::{self, *},
     upstream::http::reverse::Fallback,
 };
@@ -65,16 +69,26 @@ fn is_applied(
         http.is_some_and(|http| http.credentials.includes(&HOST, &host))
     };
     match cause {
-        Revalidate | Status => proxy.fallback != Fallback::None,
+        Revalidate | Status | Tags => proxy.fallback != Fallback::None,
         NoStore | Private | Cookie => proxy.fallback == Fallback::All,
         Credential => proxy.is_per_caller,
         NewCredential => proxy.replaces_credentials,
-        NewParameter => names.all(|name| proxy.ignore_parameters.matches(name.as_bytes())),
+        NewParameter => {
+            let sent =
+                form_urlencoded::parse(target.split_once('?').unwrap_or_default().1.as_bytes());
+            let left = Vec::from_iter(
+                sent.filter(|(name, _)| !proxy.ignore_parameters.matches(name.as_bytes())),
+            );
+            names.all(|name| match name.as_str() {
+                BARE_NUMBER => !left.iter().any(|(name, value)| is_bare_number(name, value)),
+                name => proxy.ignore_parameters.matches(name.as_bytes()),
+            })
+        }
         NewHeader => names.all(|name| name.parse().is_ok_and(is_ignored)),
         Post | PostRead => proxy.may_read_by_post(&target),
         Refused => proxy.allows_writes || proxy.may_read_by_post(&target),
         NotRead => proxy.allows_writes,
         BodyLinks => names.all(|host| host.parse().is_ok_and(is_sent_as_host)),
-        NewCookie | Miss | Failed | Signed | TooLarge | Streamed | Policy | Other => false,
+        Method | NewCookie | Miss | Failed | Signed | TooLarge | Streamed | Policy | Other => false,
     }
 }

@@ -108,9 +108,12 @@ fn upstream_limits_constrain_timeout_and_value_size() {
         6,
         "`upstreams.u.connect_timeout` is longer than `fetch_timeout`",
     );
-    refused(&upstream("connect_timeout: 5s"), 5, "is longer than");
+    refused(&upstream("connect_timeout: 61s"), 5, "is longer than");
     let config = load(&upstream("fetch_timeout: 1s"));
     assert_eq!(http(&config).bounds.connect_timeout, Duration::from_secs(1));
+    assert_eq!(http(&config).bounds.time_limit(), Duration::from_secs(1));
+    let config = load(&upstream("connect_timeout: 5s"));
+    assert_eq!(http(&config).bounds.time_limit(), Duration::from_secs(60));
 
     let policy = "policies:\n  - match: a/*\n    upstream: u\n    max_value_bytes: 8MiB\n";
     refused(

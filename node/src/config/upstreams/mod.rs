@@ -41,7 +41,11 @@ use super::{
     tree::{Key, Tree},
 };
 use crate::{
-    policy::{Policy, RetryAfterScope, proxy::ExplicitLimits, source::SourceHash},
+    policy::{
+        Policy, RetryAfterScope,
+        proxy::{ExplicitLimits, FetchFrom},
+        source::SourceHash,
+    },
     upstream::{Batch, Bounds, BreakerSettings, Limits, Rate, Spec},
 };
 
@@ -253,8 +257,8 @@ pub(super) fn upstreams(
             ("key", RetryAfterScope::Key),
         ];
         let retry_after = fields.choice("retry_after", &scopes);
-        let places = [("leader", false), ("region", true)];
-        let fetches_in_region = fields.choice("fetch_from", &places).unwrap_or(false);
+        let places = [("leader", FetchFrom::Leader), ("region", FetchFrom::Region)];
+        let fetch_from = fields.choice("fetch_from", &places);
         let has_timeout = fields.has("fetch_timeout");
         let has_max_concurrent = fields.has("max_concurrent");
         let has_breaker = fields.has("breaker");
@@ -266,7 +270,7 @@ pub(super) fn upstreams(
             has_rate_limit: limits.rate.is_some(),
             has_breaker,
             retry_after,
-            fetches_in_region,
+            fetch_from,
         };
         declared.1.insert(name.clone(), declared.0.len());
         let name = Located { value: name, place };
@@ -436,16 +440,16 @@ fn bounds(fields: &mut Fields<'_>) -> Bounds {
     let default = Bounds::default();
     let range = Duration::from_millis(1)..=FETCH_TIMEOUT_MAX;
     let place = fields.place_of("connect_timeout");
-    let fetch = fields
-        .duration("fetch_timeout", range.clone())
-        .unwrap_or(default.fetch_timeout);
+    let explicit = fields.duration("fetch_timeout", range.clone());
+    let fetch = explicit.unwrap_or(default.time_limit());
     let connect = fields.duration("connect_timeout", range);
     if connect.is_some_and(|connect| connect > fetch) {
         let reason = "is longer than `fetch_timeout`, which limits the whole fetch";
         fields.report(&place, "connect_timeout", reason);
     }
     Bounds {
-        fetch_timeout: fetch,
+        fetch_timeout: explicit.unwrap_or(default.fetch_timeout),
+        late_timeout: default.late_timeout.filter(|_| explicit.is_none()),
         connect_timeout: connect.unwrap_or(default.connect_timeout).min(fetch),
         is_connect_timeout_explicit: connect.is_some(),
         max_body_bytes: fields

@@ -22,7 +22,8 @@ use http::{HeaderName, StatusCode, header::COOKIE};
 
 pub(crate) use self::{
     fingerprints::FingerprintSet,
-    patterns::{NameSet, Patterns},
+    patterns::{BARE_NUMBER, NameSet, Patterns, is_bare_number},
+    predictor::Disposition,
     reads::*,
 };
 use super::{
@@ -86,8 +87,16 @@ pub(crate) struct ExplicitLimits {
     pub(crate) has_rate_limit: bool,
     pub(crate) has_breaker: bool,
     pub(crate) retry_after: Option<RetryAfterScope>,
-    /// `fetch_from: region` lifts the limit of one call per cluster.
-    pub(crate) fetches_in_region: bool,
+    pub(crate) fetch_from: Option<FetchFrom>,
+}
+
+/// Where a proxy's misses reach the origin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FetchFrom {
+    /// Connections lead through the shard's leader.
+    Leader,
+    /// Each node calls its nearest endpoint.
+    Region,
 }
 
 impl ExplicitLimits {

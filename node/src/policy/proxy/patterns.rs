@@ -2,6 +2,9 @@
 
 use crate::policy::glob::Glob;
 
+/// The pattern for the names of the query parameters that [`is_bare_number`] accepts.
+pub(crate) const BARE_NUMBER: &str = "[0-9]*";
+
 /// Patterns for paths, or for the names of query parameters.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Patterns(pub(crate) Vec<Glob>);
@@ -11,6 +14,15 @@ pub(crate) struct Patterns(pub(crate) Vec<Glob>);
 pub(crate) struct NameSet {
     pub(crate) exact: Vec<String>,
     pub(crate) patterns: Patterns,
+}
+
+/// Returns whether a query parameter is only a number, as in `?1799151957702` or `?0.5814`.
+pub(crate) fn is_bare_number(name: &str, value: &str) -> bool {
+    value.is_empty()
+        && name.starts_with(|first: char| first.is_ascii_digit())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte == b'.')
 }
 
 impl Patterns {

@@ -1,7 +1,6 @@
-//! Remembers the keys whose responses cannot be shared, so that their reads neither wait for each other nor
-//! travel to the leader. A wrong prediction costs a hop or some coalescing, and never a second call.
+//! Remembers the keys whose responses cannot be shared, so that their reads wait neither for each other nor for a
+//! claim. A wrong prediction costs a hop or some coalescing, and never a second call.
 
-use holdfast_proto::peer::proxied_reply::Disposition;
 use http::{StatusCode, header::CONTENT_RANGE};
 
 use super::ProxySettings;
@@ -10,13 +9,28 @@ use crate::upstream::http::reverse::{Restriction, StoredResponse, key};
 /// Marks a key whose response is too large to store, which a 304 does not show.
 const TOO_LARGE: &str = "too large";
 
+/// What has become of a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Disposition {
+    /// It may be stored, but is not stored yet.
+    Storable,
+    Stored,
+    /// It is for one caller, and a copy is kept for outages.
+    Copied,
+    /// It is for one caller.
+    Unshared,
+    TooLarge,
+    /// It is an event stream or the answer to a long poll.
+    Streamed,
+}
+
 impl ProxySettings {
     pub(crate) fn is_unshared(&self, key: &[u8]) -> bool {
         self.unshared.contains(key)
     }
 
     /// Learns that a key's latest response is kept.
-    pub(crate) fn predict_shared(&self, key: &[u8]) {
+    fn predict_shared(&self, key: &[u8]) {
         if self.is_unshared(key) {
             self.unshared.remove((key, TOO_LARGE));
             self.unshared.remove(key);
@@ -36,7 +50,7 @@ impl ProxySettings {
             || Restriction::of(&response.headers, true, key::is_callers(key)).is_some();
         let (is_unshared, is_large) = match (disposition, response.status) {
             // The stored copy predicts its successors.
-            (Disposition::Unspecified | Disposition::Stored | Disposition::Copied, _) => {
+            (Disposition::Storable | Disposition::Stored | Disposition::Copied, _) => {
                 return self.predict_shared(key);
             }
             // A later request must be sent without its range or validators, to renew what is stored.

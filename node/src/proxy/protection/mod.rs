@@ -2,42 +2,30 @@
 
 mod links;
 mod misses;
+mod posts;
 
-use holdfast_proto::{Key, peer::ProxyExample, timeline::Millis, v1};
-use http::{Method, header::COOKIE};
+use holdfast_proto::{Key, limits::TAGS_MAX, peer::ProxyExample, timeline::Millis, v1};
+use http::header::COOKIE;
 
 use self::misses::MissedRead;
-pub(super) use self::{links::LinkSampler, misses::MissHistory};
+pub(super) use self::{
+    links::LinkSampler,
+    misses::MissHistory,
+    posts::{BodyHash, PostHistory},
+};
 use super::{ProxiedRequest, Proxy};
 use crate::{
-    policy::{OriginHeaders, proxy::ProxySettings},
+    policy::OriginHeaders,
     refresh::Disposition,
     telemetry::metrics::proxy::Unprotected,
     upstream::http::{
         freshness::forbids_stale,
-        reverse::{CallerCredentials, Fallback, Restriction, StoredResponse},
+        reverse::{CallerCredentials, Fallback, Restriction, StoredResponse, fields, is_challenge},
     },
 };
 
 /// A response that is served stale for less than this counts as unprotected.
 const WINDOW_MIN_MS: Millis = 600_000;
-/// The last words of paths at which a POST is usually a read.
-const READ_ENDPOINTS: [&str; 14] = [
-    "_count",
-    "_mget",
-    "_msearch",
-    "_search",
-    "batchGet",
-    "embeddings",
-    "facet-search",
-    "fetch",
-    "git-upload-pack",
-    "multi-search",
-    "query",
-    "query_range",
-    "runQuery",
-    "search",
-];
 
 impl Proxy {
     /// Records whether a read is protected from an outage.
@@ -47,10 +35,11 @@ impl Proxy {
     }
 
     /// Records a read that found nothing stored.
-    pub(super) fn count_miss(&self, request: &ProxiedRequest) {
+    pub(super) fn count_miss(&self, request: &ProxiedRequest, response: &StoredResponse) {
         let (cause, names) = self.misses.diagnose(&MissedRead {
             target: request.plain_target(),
             body: &request.body,
+            response: Some(response),
             account: request.account(),
             varies_by_all: request.settings().varies_by_all,
             fingerprints: request.caller.as_ref().map(CallerCredentials::fingerprints),
@@ -62,10 +51,9 @@ impl Proxy {
     }
 
     /// Records a POST that was refused at a path which the proxy does not list.
-    pub(super) fn count_refused(&self, settings: &ProxySettings, target: &str, key: &Key) {
-        let cause = unlisted_read(settings, target).unwrap_or(Unprotected::Refused);
+    pub(super) fn count_refused(&self, key: &Key) {
         self.counters
-            .count_protection(Some(cause), || ProxyExample {
+            .count_protection(Some(Unprotected::Refused), || ProxyExample {
                 key: key.as_bytes().clone(),
                 ..Default::default()
             });
@@ -103,9 +91,15 @@ impl ProxiedRequest {
         let policy = self.rules.policy_set().of(&self.access.key)?;
         let honours_origin = policy.origin == OriginHeaders::Honour;
         let restriction = Restriction::of(&response.headers, honours_origin, self.is_private());
+        let tags_max = TAGS_MAX.saturating_sub(policy.tags.len());
         Some(match restriction {
             _ if disposition == Disposition::TooLarge => Unprotected::TooLarge,
             _ if disposition == Disposition::Streamed => Unprotected::Streamed,
+            None if self.settings().fallback == Fallback::None
+                && !fields::tags_fit(&response.headers, tags_max) =>
+            {
+                Unprotected::Tags
+            }
             None if response.status.is_success() && disposition != Disposition::Copied => {
                 Unprotected::Other
             }
@@ -119,9 +113,17 @@ impl ProxiedRequest {
         })
     }
 
-    /// Returns why a write is unprotected, if it looks like a read.
-    pub(super) fn exposure_of_write(&self) -> Option<Unprotected> {
-        unlisted_read(self.settings(), &self.target).filter(|_| self.head.method == Method::POST)
+    /// Returns whether a response is a challenge that only `fallback` would keep.
+    pub(super) fn loses_challenge(&self, response: &StoredResponse) -> bool {
+        is_challenge(response.status, &response.headers)
+            && self.settings().fallback == Fallback::None
+            && self.http().is_anonymous(self.caller.as_ref())
+    }
+
+    /// Returns why a request that is no GET, HEAD or listed POST is unprotected, if its method makes it a read.
+    pub(super) fn exposure_of_method(&self) -> Option<Unprotected> {
+        let is_bypassed = self.settings().bypass.matches_path(&self.target);
+        (!self.changes_origin() && !is_bypassed).then_some(Unprotected::Method)
     }
 
     fn example(&self, names: Vec<String>) -> ProxyExample {
@@ -136,17 +138,5 @@ impl ProxiedRequest {
     fn has_short_window(&self) -> bool {
         let policy = self.rules.policy(&self.access.key);
         policy.is_some_and(|policy| policy.stale_if_error.as_millis() < WINDOW_MIN_MS)
-    }
-}
-
-/// Returns the cause for a POST whose path suggests a read, unless a setting lists that path.
-fn unlisted_read(settings: &ProxySettings, target: &str) -> Option<Unprotected> {
-    let path = target.split('?').next()?.trim_end_matches('/');
-    match path.rsplit(['/', ':']).next()? {
-        _ if settings.may_read_by_post(target) || settings.bypass.matches_path(target) => None,
-        "graphql" | "graphql.json" => Some(Unprotected::Post),
-        word => READ_ENDPOINTS
-            .contains(&word)
-            .then_some(Unprotected::PostRead),
     }
 }

@@ -241,14 +241,15 @@ impl Breakers {
         {
             self.keep_verdict(queue, verdict);
         }
-        // A node that fetches for shards that it does not hold may lead none.
+        // A far node that leads nothing may call other endpoints than the leaders.
+        let has_near_leader = |replica: &Arc<Replica>| {
+            let leader = replica.leader();
+            leader.is_some_and(|leader| !self.node.is_far(leader.id))
+        };
         let fetches_unheld = first.is_some() && !self.node.unheld_outages().is_empty();
-        let writes = |replica: &&Arc<Replica>| fetches_unheld || replica.leads().is_some();
-        for replica in replicas.iter().filter(writes) {
+        let writer = (replicas.iter()).find(|replica| fetches_unheld || has_near_leader(replica));
+        if let Some(replica) = writer {
             self.write_verdict(queue, first.unwrap_or(replica), verdict);
-            if first.is_some() {
-                break;
-            }
         }
     }
 

@@ -48,7 +48,7 @@ pub(crate) struct PendingFill {
 pub(in crate::refresh) enum Committer {
     /// There was no leader, so the entry is handed back to the next.
     Nobody,
-    /// The call on this node that has fetched it.
+    /// A task on this node.
     Call,
     /// The leader of a term, which has done so or given up by the monotonic time `until`.
     Leader { term: u64, until: Duration },
@@ -106,6 +106,8 @@ impl PendingFill {
     fn is_newer_than(&self, other: &View) -> bool {
         other.timeline().fetched_at + ROUNDING_MS < self.view.timeline().fetched_at
             && other.content_hash() != self.view.content_hash()
+            // A later denial demotes the entry, and keeps its age.
+            && !other.is_invalidated()
     }
 }
 

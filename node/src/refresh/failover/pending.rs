@@ -1,7 +1,7 @@
 //! Pending fills: the responses that a proxy serves ahead of their commit.
 //!
 //! ```text
-//! call ─► overlay of its node ─► committed by the call
+//! call ─► overlay of the leader ─► committed with a group
 //!     └─► overlay of the caller's node ─► dropped after that commit, or handed back to the next leader
 //! ```
 //! A pending fill hides the stored entry until its key has a newer change, so it never hides a later write.
@@ -38,13 +38,7 @@ impl Failover {
         Some(PendingFill::new(view, fill.began))
     }
 
-    /// Returns whether a call on this node is committing a fill of the key.
-    pub(in crate::refresh) fn has_own(&self, replica: &Replica, key: &Key) -> bool {
-        let entry = self.overlay.get(Owner::Replica(replica.shard()), key);
-        entry.is_some_and(|entry| entry.committer == Committer::Call)
-    }
-
-    /// Serves a fill while this node's call commits it.
+    /// Serves a fill while this node commits it, or sends it to the leader.
     pub(in crate::refresh) fn add_own(
         &self,
         replica: &Replica,
@@ -55,7 +49,7 @@ impl Failover {
         self.insert(owner, key, fill.clone(), Committer::Call);
     }
 
-    /// Ends [`Self::add_own`]. If a `leader` has committed the fill, it stays until this replica has it too.
+    /// Ends [`Self::add_own`]. If a `leader` has taken the fill, it stays until this replica has it too.
     pub(in crate::refresh) fn release_own(
         &self,
         key: &Key,
@@ -69,7 +63,7 @@ impl Failover {
         }
     }
 
-    /// Keeps a fill that the leader has sent, unless it has sent a later one already.
+    /// Keeps a fill that the leader has sent, unless this node has a later one.
     pub(in crate::refresh) fn add_leaders(
         &self,
         replica: &Replica,
@@ -78,8 +72,10 @@ impl Failover {
         leader: Leader,
     ) {
         let owner = Owner::Replica(replica.shard());
-        let known = self.overlay.get(owner, key);
-        if known.is_none_or(|known| known.fill.view.changed_at() <= fill.view.changed_at()) {
+        let is_earlier = |known: Arc<PendingFill>| {
+            known.view.timeline().fetched_at <= fill.view.timeline().fetched_at
+        };
+        if self.pending(replica, key).is_none_or(is_earlier) {
             // A request's key is a slice of the whole message, which the overlay must not keep alive.
             let key = own_key(key).unwrap_or_else(|| key.clone());
             self.insert(owner, &key, fill.clone(), self.committed_by(leader));

@@ -8,10 +8,13 @@ use holdfast_raft::Replica;
 
 use super::queue::FetchQueue;
 use crate::{
-    policy::Policy,
+    policy::{Policy, proxy::ProxySettings},
     refresh::{AccessTimes, NodeContext},
     upstream::LimitShare,
 };
+
+/// A node that leads no shard has this fraction of a proxy's default limit, beside the leaders' whole.
+const FOLLOWER_SHARE: u32 = 4;
 
 type QueueMap = HashMap<String, Arc<FetchQueue>>;
 
@@ -104,11 +107,23 @@ impl FetchQueues {
         let shards = self.node.replicas.data_shards().len();
         let fetched = led.count() + self.node.unheld_outages().len();
         let share = LimitShare::new(fetched as u32, shards as u32);
+        // A proxy's calls borrow further turns from a leader, unless that is far away or lost.
+        let leader = self.node.replicas.first().and_then(|first| first.leader());
+        let can_borrow = leader.is_some_and(|leader| !self.node.is_far(leader.id));
+        let proxy_share = match fetched {
+            0 if can_borrow => LimitShare::new(1, FOLLOWER_SHARE),
+            0 => LimitShare::default(),
+            _ => share,
+        };
         let rules = self.node.rules.load();
-        let per_node = &rules.policy_set().node.per_node_upstreams;
+        let settings = &rules.policy_set().node;
         for upstream in rules.upstreams() {
-            if !per_node.contains(upstream.name()) {
-                upstream.set_share(share);
+            let has_default_limit = |proxy: &Arc<ProxySettings>| {
+                *proxy.upstream == *upstream.name() && !proxy.limits.restrict_calls()
+            };
+            if !settings.per_node_upstreams.contains(upstream.name()) {
+                let is_proxied = settings.proxies.iter().any(has_default_limit);
+                upstream.set_share(if is_proxied { proxy_share } else { share });
             }
             if let Some(queue) = self.all().get(upstream.name()) {
                 queue.set_limits(upstream);

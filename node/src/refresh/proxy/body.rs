@@ -1,6 +1,8 @@
 //! Buffers a body for its fill, while readers stream it at their own pace.
 //!
-//! If buffering stops before the body ends, the call's own reader continues with the origin's connection.
+//! A body takes its upstream's budget only while it arrives. After that it is charged as a hit is, so that slow
+//! readers do not keep other bodies from being stored. If buffering stops before the body ends, the call's own
+//! reader continues with the origin's connection.
 
 use std::sync::Arc;
 
@@ -10,27 +12,36 @@ use holdfast_proto::v1::FailureClass;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::upstream::{
-    FetchFailed,
-    http::{
-        Http,
-        reverse::{BodyPermit, BodyStream, OriginBody, READ_AHEAD_BYTES},
+use crate::{
+    refresh::NodeContext,
+    request::{Operations, Reservation},
+    telemetry::metrics::ProxyBudget,
+    upstream::{
+        FetchFailed,
+        http::{
+            Http,
+            reverse::{BodyPermit, BodyStream, OriginBody, READ_AHEAD_BYTES},
+        },
     },
 };
+
+/// The most that a reader takes at once. It has a copy of that much while the body arrives.
+const PART_BYTES: usize = 64 << 10;
 
 /// The part of a body that has arrived.
 #[derive(Default)]
 pub(super) struct BodyBuffer {
     arrived: watch::Sender<Arrived>,
     /// The unread part, once buffering has stopped.
-    rest: Mutex<Option<OriginBody>>,
-    permits: Mutex<Vec<Arc<BodyPermit>>>,
+    rest: Mutex<Option<BodyStream>>,
 }
 
 #[derive(Default)]
 struct Arrived {
-    chunks: Vec<Bytes>,
-    /// Set once no chunk is added any more.
+    /// One allocation, so that its size does not depend on the number of chunks.
+    growing: Vec<u8>,
+    /// Takes the place of `growing` once nothing is added any more.
+    sealed: Option<Bytes>,
     end: Option<BufferEnd>,
 }
 
@@ -44,9 +55,11 @@ enum BufferEnd {
 /// Reads a body into its buffer. Dropping it hands the unread part over.
 pub(super) struct BodyWriter {
     pub(super) buffer: Arc<BodyBuffer>,
+    operations: Arc<Operations>,
     origin: Option<OriginBody>,
     bytes: u64,
     reserved_bytes: u64,
+    permits: Vec<BodyPermit>,
 }
 
 /// Why a body cannot be buffered.
@@ -56,26 +69,33 @@ pub(super) enum Overflow {
     NoBudget,
 }
 
-/// A whole body, which keeps its part of the budget.
+/// A body that no longer grows. It holds response buffers, or else still its upstream's budget.
 struct BudgetedBody {
     bytes: Vec<u8>,
-    _permits: Vec<Arc<BodyPermit>>,
+    _response: Option<Reservation>,
+    _permits: Vec<BodyPermit>,
 }
 
 impl BodyWriter {
-    pub(super) fn new(origin: OriginBody) -> Self {
+    pub(super) fn new(origin: OriginBody, node: &NodeContext) -> Self {
         Self {
             buffer: Arc::default(),
+            operations: node.operations.clone(),
             origin: Some(origin),
             bytes: 0,
             reserved_bytes: READ_AHEAD_BYTES as u64,
+            permits: Vec::new(),
         }
     }
 
     /// Reserves the declared length, so that the buffer is sure to get the whole body.
     pub(super) fn reserve(&mut self, http: &Http, bytes_max: u64) -> Result<(), Overflow> {
         let length = self.origin.as_ref().and_then(OriginBody::length);
-        self.grow_to(length.unwrap_or(0), http, bytes_max)
+        let length = length.unwrap_or(0);
+        self.grow_to(length, http, bytes_max)?;
+        let arrived = &self.buffer.arrived;
+        arrived.send_modify(|arrived| arrived.growing.reserve_exact(length as usize));
+        Ok(())
     }
 
     /// Reads to the end, and returns the whole body. Readers see the end only after [`Self::finish`].
@@ -96,31 +116,17 @@ impl BodyWriter {
             };
             let bytes = self.bytes + chunk.len() as u64;
             if let Err(overflow) = self.grow_to(bytes, http, bytes_max) {
-                self.origin
-                    .iter_mut()
-                    .for_each(|origin| origin.unread(chunk.clone()));
+                if let Some(origin) = &mut self.origin {
+                    origin.unread(chunk);
+                }
                 return Ok(Err(overflow));
             }
             self.bytes = bytes;
-            // A chunk keeps the connection's whole buffer alive, which the budget does not cover.
-            let chunk = Bytes::copy_from_slice(&chunk);
-            self.buffer
-                .arrived
-                .send_modify(|arrived| arrived.chunks.push(chunk));
+            let arrived = &self.buffer.arrived;
+            arrived.send_modify(|arrived| arrived.growing.extend_from_slice(&chunk));
         }
         self.origin = None;
-        let whole = Bytes::from_owner(BudgetedBody {
-            bytes: self.buffer.arrived.borrow().chunks.concat(),
-            _permits: self.buffer.permits.lock().clone(),
-        });
-        // Readers continue from the copy, so that the body is in memory only once.
-        self.buffer.arrived.send_modify(|arrived| {
-            let mut rest = whole.clone();
-            for chunk in &mut arrived.chunks {
-                *chunk = rest.split_to(chunk.len());
-            }
-        });
-        Ok(Ok(whole))
+        Ok(Ok(self.seal()))
     }
 
     /// Ends a body that has been read, with the result of checking it.
@@ -134,15 +140,46 @@ impl BodyWriter {
         }
         if bytes > self.reserved_bytes {
             let more = (bytes - self.reserved_bytes).max(READ_AHEAD_BYTES as u64);
-            let permit = http.try_reserve_body(more).ok_or(Overflow::NoBudget)?;
-            self.buffer.permits.lock().push(Arc::new(permit));
+            let Some(permit) = http.try_reserve_body(more) else {
+                self.operations.budget_exhausted(ProxyBudget::Bodies);
+                return Err(Overflow::NoBudget);
+            };
+            self.permits.push(permit);
             self.reserved_bytes += more;
         }
         Ok(())
     }
 
+    /// Returns all that has arrived, and moves its charge to the response buffers if they have room.
+    fn seal(&mut self) -> Bytes {
+        let mut permits = std::mem::take(&mut self.permits);
+        let load = self.operations.load();
+        let mut whole = Bytes::new();
+        self.buffer.arrived.send_modify(|arrived| {
+            let sealed = arrived.sealed.get_or_insert_with(|| {
+                let mut bytes = std::mem::take(&mut arrived.growing);
+                bytes.shrink_to_fit();
+                let is_charged = !permits.is_empty();
+                let response = is_charged
+                    .then(|| load.try_reserve_fetched(bytes.len()))
+                    .flatten();
+                if response.is_some() {
+                    permits.clear();
+                }
+                Bytes::from_owner(BudgetedBody {
+                    bytes,
+                    _response: response,
+                    _permits: permits,
+                })
+            });
+            whole = sealed.clone();
+        });
+        whole
+    }
+
     fn end(&mut self, end: BufferEnd) {
         self.origin = None;
+        self.seal();
         self.buffer
             .arrived
             .send_modify(|arrived| _ = arrived.end.get_or_insert(end));
@@ -151,7 +188,11 @@ impl BodyWriter {
 
 impl Drop for BodyWriter {
     fn drop(&mut self) {
-        *self.buffer.rest.lock() = self.origin.take();
+        if let Some(rest) = self.origin.take() {
+            let operations = self.operations.clone();
+            let rest = rest.into_stream(move |bytes| operations.try_reserve_relay(bytes));
+            *self.buffer.rest.lock() = Some(rest);
+        }
         self.end(BufferEnd::Stopped);
     }
 }
@@ -161,33 +202,42 @@ impl BodyBuffer {
     pub(super) fn stream(self: Arc<Self>, takes_rest: bool) -> BodyStream {
         // The state ends with the last part, so that the buffer is freed while the remainder streams.
         let parts = stream::try_unfold(Some((self, 0)), move |state| async move {
-            let Some((buffer, index)) = state else {
+            let Some((buffer, start)) = state else {
                 return Ok(None);
             };
-            match buffer.chunk(index).await {
-                Ok(chunk) => {
-                    let part = stream::once(ready(Ok(chunk))).boxed();
-                    Ok(Some((part, Some((buffer, index + 1)))))
+            match buffer.part_from(start).await {
+                Ok(part) => {
+                    let next = start + part.len();
+                    let part = stream::once(ready(Ok(part))).boxed();
+                    Ok(Some((part, Some((buffer, next)))))
                 }
                 Err(BufferEnd::Complete) => Ok(None),
                 Err(BufferEnd::Failed(failed)) => Err(failed),
                 Err(BufferEnd::Stopped) => {
                     let rest = takes_rest.then(|| buffer.rest.lock().take()).flatten();
-                    let rest = rest.ok_or(FailureClass::Incomplete)?;
-                    Ok(Some((rest.into_stream(), None)))
+                    Ok(Some((rest.ok_or(FailureClass::Incomplete)?, None)))
                 }
             }
         });
         parts.try_flatten().boxed()
     }
 
-    async fn chunk(&self, index: usize) -> Result<Bytes, BufferEnd> {
+    async fn part_from(&self, start: usize) -> Result<Bytes, BufferEnd> {
         let mut arrived = self.arrived.subscribe();
-        let arrived =
-            arrived.wait_for(|arrived| index < arrived.chunks.len() || arrived.end.is_some());
+        let arrived = arrived.wait_for(|arrived| start < arrived.len() || arrived.end.is_some());
         let arrived = arrived.await.map_err(|_| BufferEnd::Stopped)?;
-        let end = arrived.end.unwrap_or(BufferEnd::Stopped);
-        arrived.chunks.get(index).cloned().ok_or(end)
+        let range = start..arrived.len().min(start + PART_BYTES);
+        match &arrived.sealed {
+            _ if range.is_empty() => Err(arrived.end.unwrap_or(BufferEnd::Stopped)),
+            Some(sealed) => Ok(sealed.slice(range)),
+            None => Ok(Bytes::copy_from_slice(&arrived.growing[range])),
+        }
+    }
+}
+
+impl Arrived {
+    fn len(&self) -> usize {
+        self.sealed.as_ref().map_or(self.growing.len(), Bytes::len)
     }
 }
 

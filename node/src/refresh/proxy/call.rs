@@ -1,33 +1,32 @@
-//! Runs one call in its own task: waits for its turn, and watches over its exchange with the origin.
+//! Runs one call in its own task: waits for its claim, and watches over its exchange with the origin.
 //!
 //! Silence counts as an outage after `fetch_timeout`, if a response is stored. Unless the configuration sets
 //! that timeout, the call goes on, and its late response is stored like any other.
 
-use std::{convert::Infallible, future::pending, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, time::Duration};
 
-use holdfast_proto::{
-    Revision,
-    timeline::{Millis, Phase},
-    v1::FailureClass,
-};
-use holdfast_raft::Replica;
+use holdfast_proto::{peer::CallProgress, v1::FailureClass};
+use tokio::sync::OwnedSemaphorePermit;
 use tracing::Instrument as _;
 
 use super::{
     Fault, OriginCalls,
+    claim::Grant,
+    decide::route::{Prospect, RunningCall},
+    entry::{KeyEntry, KeyRules, KeyShard},
     fill::Call,
-    plan::{KeyRules, Stored},
-    table::{CallClaim, Outcome},
+    leader::{LeaderLink, PROGRESS_INTERVAL},
+    table::{ListedCall, Moment, Outcome},
     turn::Turn,
 };
 use crate::{
     refresh::{
-        BRIEF_WAIT, FetchCause, FetchOutcome, Need, OriginHealth,
+        BRIEF_WAIT, FetchOutcome, Need, OriginHealth,
         breaker::{gate::BreakerPermit, replication::KeyFetch},
         fetch::queue::{Flight, FlightRequest},
     },
     telemetry::{
-        metrics::upstream::FetchReason,
+        metrics::{ProxyBudget, upstream::FetchReason},
         trace::{self, Trace},
     },
     upstream::{cause, http::reverse::key},
@@ -40,9 +39,11 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 
 /// A call that is ready to run.
 pub(super) struct CallOrder {
-    pub(super) claim: CallClaim,
-    pub(super) replica: Arc<Replica>,
+    pub(super) listed: ListedCall,
+    pub(super) shard: KeyShard,
     pub(super) purpose: Purpose,
+    /// The entry that the read has found.
+    pub(super) planned: Option<KeyEntry>,
     /// A refresh brings the slot of its flight.
     pub(super) turn: Option<Turn>,
 }
@@ -50,15 +51,12 @@ pub(super) struct CallOrder {
 #[derive(Clone, Copy)]
 pub(super) enum Purpose {
     Read {
-        /// The request is sent with the caller's own range and validators.
-        is_alone: bool,
+        prospect: Prospect,
         /// The request has ruled out a stored response.
         is_forced: bool,
         /// The caller cannot take the body as it arrives.
         needs_whole: bool,
         falls_back: bool,
-        /// The stamp of the entry that the read has found, if the call is needless once that changes.
-        planned: Option<Option<(Revision, Millis)>>,
     },
     Refresh(Need, FetchReason),
 }
@@ -67,10 +65,10 @@ impl OriginCalls {
     /// Starts a call's task, in the trace of the request that needs it.
     pub(super) fn start(&self, order: CallOrder) {
         let trace = Trace::of_part(|| {
-            let shard = i64::from(order.replica.shard());
+            let shard = i64::from(order.shard.id);
             let rules = self.node().rules.load();
             let upstream = rules
-                .policy(&order.claim.key)
+                .policy(&order.listed.key)
                 .map_or("", |policy| &policy.upstream);
             tracing::info_span!(
                 "refresh.fetch",
@@ -79,112 +77,135 @@ impl OriginCalls {
             )
         });
         let calls = self.clone();
-        let cancelled = order.claim.call.cancelled.clone();
+        let cancelled = order.listed.call.cancelled.clone();
         let run = async move {
             cancelled.run_until_cancelled(calls.run(order)).await;
         };
         self.node().spawn("proxy call", trace.within(run));
     }
 
-    async fn run(&self, order: CallOrder) {
-        let CallOrder {
-            claim,
-            replica,
-            purpose,
-            turn,
-        } = order;
+    /// Charges a call that no reader waits for, and that holds `body_bytes`. Returns `None` if it has to end.
+    pub(super) fn charge_readerless(
+        &self,
+        rules: &KeyRules<'_>,
+        body_bytes: usize,
+    ) -> Option<OwnedSemaphorePermit> {
+        let permit = self
+            .state()
+            .readerless
+            .try_charge(&rules.policy.upstream, body_bytes);
+        if permit.is_none() {
+            self.node().operations.budget_exhausted(ProxyBudget::Calls);
+        }
+        permit
+    }
+
+    async fn run(&self, mut order: CallOrder) {
+        let turn = order.turn.take();
         let rules = self.node().rules.load_full();
-        let Some(rules) = KeyRules::of(&rules, &claim.key) else {
+        let Some(rules) = KeyRules::of(&rules, &order.listed.key) else {
             return;
         };
+        let call = &order.listed.call;
+        let over_budget = async {
+            call.abandoned().await;
+            // A response that is arriving or committing is charged to other budgets.
+            let is_answered = || {
+                let progress = call.progress();
+                progress.arriving.is_some() || progress.is_committing || progress.outcome.is_some()
+            };
+            let is_needless = call.start().is_none() && !order.purpose.falls_back();
+            if is_answered() {
+                pending::<()>().await;
+            } else if !is_needless && let Some(_permit) = self.charge_readerless(&rules, 0) {
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = Box::pin(self.claim_and_call(&order, turn, rules)) => {}
+            () = over_budget => {}
+        }
+    }
+
+    async fn claim_and_call(&self, order: &CallOrder, turn: Option<Turn>, rules: KeyRules<'_>) {
+        let CallOrder {
+            listed,
+            shard,
+            purpose,
+            ..
+        } = order;
         let queue = self.flights.queues.get(&rules.policy.upstream);
         let _in_flight = queue
             .in_flight
-            .post(&claim.key, self.node().clock.monotonic());
-        let refuse = |fault: Fault, outcome: FetchOutcome| {
-            claim.call.publish(|progress| {
-                progress.outcome = Some(Outcome::Failed(fault, None));
-                progress.report = Some(outcome.into());
+            .post(&listed.key, self.node().clock.monotonic());
+        let end = |outcome: Outcome, report: FetchOutcome| {
+            listed.call.publish(|progress| {
+                progress.outcome = Some(outcome);
+                progress.report = Some(report.into());
             });
         };
-        let turn = match turn {
-            Some(turn) => Ok(turn),
-            None => tokio::select! {
-                biased;
-                turn = self.wait_to_start(&claim, &rules, purpose) => turn,
-                () = claim.call.abandoned(), if !purpose.falls_back() => return,
-            },
-        };
-        let mut turn = match turn {
-            Ok(turn) => turn,
-            Err(fault) => return refuse(fault, FetchOutcome::Overloaded),
-        };
-        if matches!(
-            purpose,
-            Purpose::Read {
-                is_alone: false,
-                ..
-            }
-        ) {
-            queue.metrics.flight_started();
-        }
-        let revision = replica.applied().revision;
-        let stored = self
-            .stored_for(&claim.key, &claim.call.request, &replica, &rules)
-            .await;
-        if purpose.is_overtaken_by(stored.as_ref(), &replica) {
-            return;
-        }
-        let request = FlightRequest::new(&claim.key, &replica, 0, purpose.need());
-        let call = Call {
-            calls: self,
-            claim: &claim,
-            flight: Flight::detached(request),
-            queue: &queue,
-            rules,
-            purpose,
-            stored,
-            revision,
-            stale_after: None,
-            position: claim.take_position(),
-            began: self.node().clock.monotonic(),
-            began_at: replica.now(),
-            was_paused: false,
-        };
-        let permit = match call.admit() {
-            Ok(permit) => permit,
-            Err(failure) => {
-                let fault = Fault::of_refusal(&failure, replica.now());
-                return refuse(fault, FetchOutcome::Failed(failure));
-            }
-        };
-        if !turn.begin_call().await {
-            return refuse(Fault::OVERLOADED, FetchOutcome::Overloaded);
-        }
-        Box::pin(call.run(turn, permit)).await;
-    }
-
-    async fn wait_to_start(
-        &self,
-        claim: &CallClaim,
-        rules: &KeyRules<'_>,
-        purpose: Purpose,
-    ) -> Result<Turn, Fault> {
-        if let Some(predecessor) = &claim.predecessor {
+        if let Some(predecessor) = &listed.predecessor {
             predecessor.cancelled().await;
         }
-        let cause = match purpose {
-            Purpose::Read { is_alone: true, .. } if !rules.proxy.limits.restrict_calls() => None,
-            _ if purpose.falls_back() => Some(FetchCause::Requested),
-            _ => Some(FetchCause::Miss),
+        let Grant {
+            mut link,
+            revision,
+            log_time,
+            entry,
+            way,
+        } = match Box::pin(self.claim(order, turn, &rules)).await {
+            Ok(grant) => grant,
+            Err(outcome @ Outcome::Failed(..)) => return end(outcome, FetchOutcome::Overloaded),
+            Err(outcome) => return end(outcome, FetchOutcome::NotLeading),
         };
-        self.turn(rules, cause).await
+        if matches!(purpose, Purpose::Read { .. }) && !purpose.is_alone() {
+            queue.metrics.flight_started();
+        }
+        let own = self.moment(shard);
+        let call = Call {
+            calls: self,
+            listed,
+            shard: shard.clone(),
+            flight: Flight::detached(FlightRequest::new(
+                &listed.key,
+                &shard.replica,
+                0,
+                purpose.need(),
+            )),
+            queue: &queue,
+            rules,
+            purpose: *purpose,
+            stored: entry.map(|entry| entry.open_for(&listed.key, &listed.call.request, &rules)),
+            way,
+            start: Moment {
+                at: own.at,
+                log_time: log_time.max(own.log_time),
+                revision,
+            },
+            began_at: shard.replica.now(),
+            was_paused: false,
+        };
+        match call.admit() {
+            Ok(permit) => Box::pin(call.run(link, permit)).await,
+            Err(failure) => {
+                link.end();
+                let fault = Fault::of_refusal(&failure, shard.replica.now());
+                end(Outcome::Failed(fault, None), FetchOutcome::Failed(failure));
+            }
+        }
     }
 }
 
 impl Purpose {
     pub(super) fn is_alone(self) -> bool {
-        matches!(self, Self::Read { is_alone: true, .. })
+        matches!(
+            self,
+            Self::Read {
+                prospect: Prospect::Private,
+                ..
+            }
+        )
     }
 
     /// Returns whether a stored response covers for the call, which is then worth making without a reader.
@@ -204,23 +225,6 @@ impl Purpose {
             Self::Refresh(need, _) => need,
         }
     }
-
-    /// Returns whether another call has stored a fresh response since the read looked.
-    fn is_overtaken_by(self, stored: Option<&Stored>, replica: &Replica) -> bool {
-        let Self::Read {
-            planned: Some(planned),
-            is_forced: false,
-            ..
-        } = self
-        else {
-            return false;
-        };
-        stored.is_some_and(|stored| {
-            Some(stored.stamp()) != planned
-                && !stored.is_copy()
-                && stored.view.phase(replica.now()) == Phase::Fresh
-        })
-    }
 }
 
 impl<'a> Call<'a> {
@@ -228,7 +232,7 @@ impl<'a> Call<'a> {
     fn admit(&self) -> Result<BreakerPermit<'a>, crate::refresh::Failure> {
         let Self {
             calls,
-            claim,
+            listed,
             rules,
             ..
         } = self;
@@ -238,8 +242,8 @@ impl<'a> Call<'a> {
         let mut evidence = if let Purpose::Read { falls_back, .. } = self.purpose {
             let stored = self.stored.as_ref();
             calls.evidence(
-                &claim.key,
-                &claim.call.request,
+                &listed.key,
+                &listed.call.request,
                 falls_back,
                 replica,
                 rules,
@@ -247,9 +251,9 @@ impl<'a> Call<'a> {
             )
         } else {
             let fetch = KeyFetch {
-                key: &claim.key,
+                key: &listed.key,
                 policy: rules.policy,
-                view: self.live().map(|stored| &stored.view),
+                view: self.live().map(|stored| &stored.entry.view),
                 request: None,
             };
             breakers.evidence(replica, &fetch)
@@ -259,23 +263,18 @@ impl<'a> Call<'a> {
         if let Some(failure) = OriginHealth::of(&evidence, now).refusal() {
             return Err(failure);
         }
-        let record = breakers.key_record(replica, &claim.key, rules.policy);
+        let record = breakers.key_record(replica, &listed.key, rules.policy);
         let is_outside = evidence.is_spared_by_breaker(now);
         self.queue
             .gate
-            .permit(&claim.key, need, is_outside, record.as_ref(), now)
+            .permit(&listed.key, need, is_outside, record.as_ref(), now)
     }
 
-    async fn run(mut self, mut turn: Turn, permit: BreakerPermit<'a>) {
-        let start = super::table::Moment {
-            revision: self.revision,
-            ..self.calls.moment(&self.flight.replica)
-        };
-        self.began = start.at;
-        self.began_at = self.flight.replica.now();
-        self.claim
-            .call
-            .publish(|progress| progress.start = Some(start));
+    async fn run(mut self, mut link: LeaderLink, permit: BreakerPermit<'a>) {
+        self.listed.call.publish(|progress| {
+            progress.start = Some(self.start);
+            progress.is_silent = false;
+        });
         self.queue.metrics.fetch_began(self.reason());
         if self.purpose.need() == Need::Newest {
             self.rules.upstream.cut_backoff_short();
@@ -286,8 +285,8 @@ impl<'a> Call<'a> {
         // Its caller's connection would have closed too, and the response is not expected to be stored.
         let is_disposable = self.purpose.is_alone() && self.live().is_none();
         let is_unwanted = async {
-            self.claim.call.abandoned().await;
-            if self.claim.call.progress().arriving.is_some() {
+            self.listed.call.abandoned().await;
+            if self.listed.call.progress().arriving.is_some() {
                 pending::<()>().await;
             }
         };
@@ -298,10 +297,10 @@ impl<'a> Call<'a> {
             () = is_unwanted, if is_disposable => return,
             never = self.watch_silence(&mut permit) => match never {},
             never = self.observe_time(&mut observed) => match never {},
-            () = self.hold(&mut turn) => (Err(FailureClass::Timeout.into()), cause::Causes::default()),
+            () = self.hold(&mut link) => (Err(FailureClass::Timeout.into()), cause::Causes::default()),
         };
         self.was_paused = self.elapsed() > observed + PAUSE_MIN;
-        Box::pin(self.conclude(result, &causes, turn, permit)).await;
+        Box::pin(self.conclude(result, &causes, link, permit)).await;
     }
 
     /// Reports the origin's silence while the call goes on.
@@ -325,22 +324,36 @@ impl<'a> Call<'a> {
         pending().await
     }
 
-    /// Keeps a slow call from blocking the queue. Resolves if the call has to end for that.
-    async fn hold(&self, turn: &mut Turn) {
-        let call = &self.claim.call;
-        let is_configured = self.rules.proxy.limits.has_max_concurrent;
-        let held_for = match self.purpose {
-            Purpose::Refresh(..) if !is_configured => self.rules.http.fetch_timeout(),
-            _ => BRIEF_WAIT,
+    /// Keeps a slow call from blocking others. Resolves if the call has to end for that.
+    async fn hold(&self, link: &mut LeaderLink) {
+        let call = &self.listed.call;
+        let turn_limit = match self.purpose {
+            _ if self.rules.proxy.limits.has_max_concurrent => None,
+            Purpose::Refresh(..) => Some(self.rules.http.fetch_timeout()),
+            Purpose::Read { .. } => Some(BRIEF_WAIT),
         };
+        let mut streams_since = None;
         loop {
-            tokio::time::sleep(held_for).await;
-            if !is_configured || call.progress().arriving.is_some() {
-                turn.give_back();
-                return pending().await;
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            let elapsed = self.elapsed();
+            if call.progress().arriving.is_some() {
+                streams_since.get_or_insert(elapsed);
             }
-            if self.elapsed() >= PREEMPTED_AFTER && !call.has_readers() && self.queue.has_tickets()
-            {
+            let running = RunningCall {
+                elapsed,
+                turn_limit,
+                streamed_for: streams_since.map(|since| elapsed - since),
+                seems_hung: self.stored.is_some() && call.progress().is_silent,
+            };
+            let progress = CallProgress {
+                keeps_claim: running.keeps_claim() && self.purpose.prospect() == Prospect::Reusable,
+                keeps_turn: running.keeps_turn(),
+                ..CallProgress::default()
+            };
+            let Some(is_contended) = link.report(progress).await else {
+                return pending().await;
+            };
+            if is_contended && running.elapsed >= PREEMPTED_AFTER && !call.has_readers() {
                 return;
             }
         }
@@ -349,7 +362,7 @@ impl<'a> Call<'a> {
     fn reason(&self) -> FetchReason {
         match (self.purpose, self.live()) {
             (Purpose::Refresh(_, reason), _) => reason,
-            (Purpose::Read { is_alone: true, .. }, _) => FetchReason::Passed,
+            _ if self.purpose.is_alone() => FetchReason::Passed,
             (_, None) => FetchReason::Miss,
             (
                 Purpose::Read {
@@ -357,18 +370,18 @@ impl<'a> Call<'a> {
                 },
                 _,
             ) => FetchReason::Forced,
-            (_, Some(stored)) if stored.view.is_invalidated() => FetchReason::Invalidated,
+            (_, Some(stored)) if stored.entry.view.is_invalidated() => FetchReason::Invalidated,
             _ => FetchReason::Read,
         }
     }
 
     /// Returns whether the call carries a caller's own credentials, and so has a quota of its own.
     pub(super) fn is_callers(&self) -> bool {
-        key::is_callers(&self.claim.key)
+        key::is_callers(&self.listed.key)
             && self
                 .rules
                 .proxy
-                .identity(self.rules.http, self.claim.call.request.caller.as_ref())
+                .identity(self.rules.http, self.listed.call.request.caller.as_ref())
                 == crate::upstream::http::reverse::Identity::Caller
     }
 }

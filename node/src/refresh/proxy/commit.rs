@@ -1,237 +1,350 @@
-//! Commits a call's response, in the order in which the key's calls have started.
+//! Commits the result of a call. The leader does that for pending fills, and the caller's node for the others.
+//!
+//! `apply` refuses a result after any change to its key. The change feed shows which of those changes were only
+//! earlier calls' fills or invalidations, so the commit can name a later revision than its call's.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::peer::{ValuePatch, command::Op};
-use holdfast_raft::View;
-use tokio::sync::SemaphorePermit;
+use holdfast_proto::{
+    Key, Revision,
+    peer::{CommitFetch, Fetched, Lifetime, ProxiedFill, command::Op, commit_fetch, outcome},
+    timeline::Millis,
+};
+use holdfast_raft::{EntryChange, Leader, Replica, View};
 
-use super::{exchange::Exchange, fill::Call, turn::Turn};
+use super::{
+    OriginCalls,
+    decide::store::{self, FillOrder, FillTimes},
+    entry::KeyShard,
+};
 use crate::{
+    policy::millis,
     refresh::{
-        BRIEF_WAIT, FetchOutcome, FetchReport, ROUNDING_MS, catch_up, commit,
+        BRIEF_WAIT, Failover, PendingFill, ROUNDING_MS, catch_up,
         failover::NO_TERM,
-        fetch::flight::{
-            attempt::FlightResult,
-            call::{CallResult, CallTimes},
-        },
-    },
-    upstream::{
-        Content,
-        http::reverse::{Fill, ProxyRequest, Verdict, fields},
+        fetch::flight::{commit::describe_rejection, group::Urgency, proxied::allow_for_delay},
     },
 };
 
-/// A commit is repeated after a change of leader, or after an older fill has fenced it.
-const ATTEMPTS: usize = 3;
+/// A commit is repeated after a change of leader, or after an earlier call's fill has fenced it.
+const ATTEMPTS: usize = 6;
 
-impl Call<'_> {
-    /// Commits in the order of the calls' starts. Without a `prepared` value, it deletes the entry. Without a
-    /// leader, the result stays in the overlay.
+/// A call's result for its key's entry: a value, a revalidation or a deletion.
+#[derive(Clone)]
+pub(super) struct KeyFill {
+    pub(super) key: Key,
+    /// The revision at which the call began.
+    pub(super) revision: Revision,
+    /// The log time at which it did.
+    pub(super) started_at: Millis,
+    pub(super) result: commit_fetch::Result,
+    /// The entry that a revalidation refers to.
+    pub(super) base: Option<View>,
+    pub(super) fetched_by: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FillOutcome {
+    /// This leader serves the fill, and commits it later.
+    Pending(Leader),
+    Stored(Revision),
+    /// An invalidation has overtaken it.
+    StoredStale(Revision),
+    Superseded,
+    Refused,
+    NoLeader,
+    Failed,
+}
+
+/// Keeps a fill in the overlay until it is dropped.
+pub(super) struct ServedFill<'a> {
+    failover: &'a Failover,
+    replica: &'a Replica,
+    key: &'a Key,
+    fill: Arc<PendingFill>,
+    pub(super) outcome: FillOutcome,
+}
+
+impl OriginCalls {
+    /// Commits a fill. With a group `within` the given time, unless that fails. Without a leader, nothing is written.
     pub(super) async fn commit(
-        &mut self,
-        exchange: &Exchange,
-        prepared: Option<CallResult>,
-        responded_at: Duration,
-        room: Option<SemaphorePermit<'_>>,
-        turn: Turn,
-    ) -> FetchReport {
-        let Self {
-            calls,
-            claim,
-            queue,
-            ..
-        } = *self;
-        let replica = self.flight.replica.clone();
-        // Reserve before releasing the slot, so that an origin that responds faster than a quorum commits
-        // cannot fill the memory.
-        let bytes = prepared.as_ref().map_or(0, CallResult::bytes);
-        let _room = match room {
-            Some(room) => Some(room),
-            None => queue.reserve_commit_budget(bytes).await,
-        };
-        drop(turn);
-        let _committing = claim.fills.committing.acquire().await;
-        let mut response = prepared.unwrap_or_else(|| CallResult::withdrawal(self.times(exchange)));
-        let mut has_moved = self.skip_own_fills(exchange);
-        let mut term = calls.fill_term(&replica);
-        let mut result = None;
+        &self,
+        replica: &Arc<Replica>,
+        fill: &KeyFill,
+        mut within: Option<Duration>,
+    ) -> FillOutcome {
+        let (node, groups) = (self.node(), &self.flights.commit_groups);
+        let mut outcome = FillOutcome::Failed;
+        let mut last_attempt = None;
+        let mut is_unapplied = false;
         for _ in 0..ATTEMPTS {
-            if claim.fills.is_superseded(self.position) {
+            let (order, revision) = self.order_of(replica, fill).await;
+            let term = KeyShard::held_by(replica).term(node);
+            outcome = match order {
+                FillOrder::Superseded => FillOutcome::Superseded,
+                FillOrder::Overwritten => FillOutcome::Refused,
+                _ if term == NO_TERM => return FillOutcome::NoLeader,
+                _ => outcome,
+            };
+            if order > FillOrder::Invalidated {
                 break;
             }
-            // A patch or a revalidation must refer to the committed entry.
-            let is_unlogged = self
-                .stored
+            let lacks_base = fill.lacks_base(replica).await;
+            if last_attempt.replace((term, revision, lacks_base))
+                == Some((term, revision, lacks_base))
+            {
+                break;
+            }
+            // The leader counts the response's age from its own stamp. Rounding must not move the fetch
+            // behind the reads of its pending fill.
+            let lead_ms = millis(node.time_to_leader(replica)) + within.map_or(0, |_| ROUNDING_MS);
+            let whole = lacks_base.then(|| fill.whole()).flatten();
+            let mut result = whole
                 .as_ref()
-                .is_some_and(|stored| stored.pending.is_some());
-            if term != NO_TERM && (has_moved || is_unlogged) && !response.control.no_store {
-                Box::pin(self.prepare_again(exchange, &mut response)).await;
+                .unwrap_or(fill)
+                .result_at(replica.now() + lead_ms);
+            let is_stale = order == FillOrder::Invalidated;
+            if let Some((.., lifetime)) = times_of(&mut result).filter(|_| is_stale) {
+                // An entry that is due at its commit counts as invalidated.
+                lifetime.fresh_ms = 0;
+                lifetime.refresh_after_ms = 0;
+                lifetime.min_refresh_interval_ms = 0;
             }
-            // A fill that no reader waits for may join a group.
-            let reader = claim
-                .call
-                .has_readers()
-                .then(|| self.flight.reporter.waiter(|| {}));
-            // The leader counts the response's age from its own stamp.
-            let mut lead = calls.node().time_to_leader(&replica);
-            if response.commit_within.is_some() {
-                // Rounding must not move the fetch behind the reads of its pending fill.
-                lead += Duration::from_millis(ROUNDING_MS);
+            let op = Op::CommitFetch(CommitFetch {
+                term,
+                ..fill.to_commit(result, revision)
+            });
+            groups.replace(replica.shard(), &fill.key);
+            let urgency = within.take().map_or(Urgency::Now, Urgency::Fill);
+            outcome = match groups.commit(node, replica, op, urgency).await {
+                None => return FillOutcome::Superseded,
+                Some(Ok(Some(outcome::Result::Done(done)))) if done.is_overtaken || is_stale => {
+                    FillOutcome::StoredStale(done.revision)
+                }
+                Some(Ok(Some(outcome::Result::Done(done)))) => FillOutcome::Stored(done.revision),
+                Some(Ok(Some(outcome::Result::Fenced(_)))) => FillOutcome::Refused,
+                Some(Ok(other)) => {
+                    let other = describe_rejection(other);
+                    tracing::warn!(%other, "a fetched value was not stored");
+                    FillOutcome::Failed
+                }
+                Some(Err(error)) => {
+                    tracing::debug!(%error, "a fetched value was not stored");
+                    is_unapplied = error.not_applied();
+                    FillOutcome::Failed
+                }
+            };
+            match outcome {
+                FillOutcome::Stored(_) | FillOutcome::StoredStale(_) => break,
+                FillOutcome::Failed if KeyShard::held_by(replica).term(node) == term => break,
+                // This replica may lack the change that has fenced the fill.
+                FillOutcome::Refused if replica.leads().is_none() => {
+                    _ = Box::pin(catch_up(replica, BRIEF_WAIT)).await
+                }
+                _ => {}
             }
-            let responded_at = responded_at.saturating_sub(lead);
-            let attempt = self.attempt(term);
-            result = attempt
-                .fill(&calls.flights, &response, responded_at, self.rules.all)
-                .await;
-            drop(reader);
-            if self.flight.committed().is_some() || term == NO_TERM {
-                break;
-            }
-            // If the commit was applied after all, it fences its repetition.
-            let next_term = calls.fill_term(&replica);
-            let is_same_term = next_term == term;
-            term = next_term;
-            if is_same_term && replica.leads().is_none() {
-                // This replica may lack the fill that has fenced this one.
-                let _ = Box::pin(catch_up(&replica, BRIEF_WAIT)).await;
-            }
-            has_moved = self.skip_older_fills(&response);
-            if is_same_term && !has_moved {
-                break;
-            }
-            response.commit_within = None;
         }
-        if let Some(revision) = self.flight.committed() {
-            claim.record_commit(revision);
-        }
-        let Some(FlightResult { report, to_log }) = result else {
-            return FetchOutcome::NotLeading.into();
+        node.metrics.commit(match (outcome, &fill.result) {
+            (_, commit_fetch::Result::Withdrawn(_)) => return outcome,
+            (FillOutcome::Failed, _) if is_unapplied => "unstored",
+            (FillOutcome::Failed, _) => "failed",
+            (FillOutcome::Refused | FillOutcome::Superseded, _) => "fenced",
+            (_, commit_fetch::Result::Revalidated(_)) => "revalidated",
+            _ => "stored",
+        });
+        outcome
+    }
+
+    /// Judges a fill by this node's state. Also returns the revision up to which that verdict holds.
+    pub(super) async fn order_of(
+        &self,
+        replica: &Replica,
+        fill: &KeyFill,
+    ) -> (FillOrder, Revision) {
+        let mut tags = match &fill.result {
+            commit_fetch::Result::Fetched(fetched) => fetched.tags.clone(),
+            _ => Vec::new(),
         };
-        if let Some(failure) = to_log {
-            let _ = commit(&replica, Op::CommitFetch(failure)).await;
+        tags.extend(fill.base.iter().flat_map(|base| base.tags().to_vec()));
+        if self.is_superseded(replica, fill) {
+            return (FillOrder::Superseded, fill.revision);
         }
-        report
-    }
-
-    /// Moves the call's fence past the fills of this node's earlier calls, as long as nothing else has written
-    /// the key. Returns whether there were any.
-    pub(super) fn skip_own_fills(&mut self, exchange: &Exchange) -> bool {
-        let fills = self.claim.call.older_fills();
-        if fills.is_empty() {
-            return false;
+        // Reading the feed costs as much as the shard has changed during the call.
+        if !replica.changed_since(&fill.key, &tags, fill.revision).await {
+            return (FillOrder::Current, fill.revision);
         }
-        let began = self.revision;
-        let mut tags = self.policy_tags().unwrap_or_default();
-        tags.extend(fields::tags(&exchange.response.headers));
-        let key = &self.claim.key;
-        let replica = &self.flight.replica;
-        for fill in fills.into_iter().filter(|fill| *fill > began) {
-            let fence = self.stale_after.unwrap_or(self.revision);
-            if replica.unchanged_until(key, &tags, self.revision) + 1 >= fill {
-                self.revision = fill;
-            } else if replica.unwritten_until(key, &tags, fence) + 1 >= fill {
-                self.stale_after = Some(fill);
-            } else {
-                break;
-            }
-        }
-        self.revision > began || self.stale_after.is_some()
+        let (changes, until) = replica.changes_of(&fill.key, &tags, fill.revision);
+        (store::order(fill.times(), changes), until)
     }
 
-    /// Like [`Self::skip_own_fills`], for the older responses that other nodes have committed.
-    fn skip_older_fills(&mut self, response: &CallResult) -> bool {
-        let fetched_at = response.fetched_at();
-        let mut last = None;
-        let is_older = |other: &View| {
-            let is_older = other.timeline().fetched_at + ROUNDING_MS < fetched_at;
-            last = last.max(is_older.then(|| other.changed()));
-            is_older
-        };
-        let replica = &self.flight.replica;
-        replica.unchanged_except_until(&self.claim.key, &response.tags, self.revision, is_older);
-        self.revision = last.unwrap_or(self.revision);
-        last.is_some()
-    }
-
-    /// Builds the value again, from the entry that is committed now.
-    async fn prepare_again(&mut self, exchange: &Exchange, response: &mut CallResult) {
-        let key = &self.claim.key;
-        let request = &self.claim.call.request;
-        let stored =
-            self.calls
-                .stored_for_as(None, key, request, &self.flight.replica, &self.rules);
-        self.stored = stored.await;
-        *response = match self.prepare(exchange) {
-            // The wait since the response is counted at the commit.
-            Some(prepared) => CallResult {
-                took: response.took,
-                answered_at: response.answered_at,
-                commit_within: response.commit_within,
-                ..prepared
-            },
-            None => CallResult::withdrawal(self.times(exchange)),
-        };
-    }
-
-    /// Builds the entry's new value. Returns `None` unless the response is to be stored, and fits.
-    pub(super) fn prepare(&self, exchange: &Exchange) -> Option<CallResult> {
-        let response = &exchange.response;
-        let is_copy = exchange.verdict == Verdict::Copy;
-        if !is_copy && exchange.verdict != Verdict::Store {
+    /// Serves a fill ahead of its commit, unless a later call's is being served.
+    pub(super) fn serve_fill<'a>(
+        &'a self,
+        replica: &'a Replica,
+        fill: &'a KeyFill,
+        pending: &Arc<PendingFill>,
+    ) -> Option<ServedFill<'a>> {
+        if self.is_superseded(replica, fill) {
             return None;
         }
-        let vary_headers = &self.rules.proxy.vary_headers;
-        let sent = &self.claim.call.request;
-        // A 304 does not show that this caller would get the same body: two tenants' ETags may be equal.
-        let original = exchange.is_confirmation.then(|| response.request());
-        let original = original.flatten().map(|original| ProxyRequest {
-            caller: sent.caller.clone(),
-            ..original
-        });
-        let request = original
-            .as_ref()
-            .unwrap_or(sent)
-            .for_refresh(|name| response.varies_by(name) || vary_headers.lists(name.as_str()));
-        let stored = self
-            .stored
-            .as_ref()
-            .and_then(|stored| stored.response.as_ref());
-        let same = stored.filter(|(old, _)| {
-            old.status == response.status && old.body == response.body && old.matches(&request)
-        });
-        let fill = Fill {
-            key: &self.claim.key,
-            request: &request,
-            rules: self.store_rules(),
-            times: exchange.times,
-            source: exchange.source,
-            same_body: same.map(|(_, value)| &value[..]),
-        };
-        let (fetched, directives) = fill.value(response, is_copy)?;
-        let patch = match (&fetched.content, fill.same_body) {
-            (Content::Value(new), Some(old)) => Some(ValuePatch::between(old, &new.body)),
-            _ => None,
-        };
-        let attempt = self.attempt(NO_TERM);
-        let tags = self.policy_tags().ok()?;
-        let mut result = attempt
-            .interpret(fetched, directives, &tags, self.times(exchange))
-            .ok()?;
-        result.patch = patch.filter(|_| attempt.is_patchable(&result));
-        result.is_copy = is_copy;
-        result.repeats_body =
-            same.is_some() && response.status.is_success() && !response.body.is_empty();
-        Some(result)
+        let failover = &*self.flights.failover;
+        failover.add_own(replica, &fill.key, pending);
+        Some(ServedFill {
+            failover,
+            replica,
+            key: &fill.key,
+            fill: pending.clone(),
+            outcome: FillOutcome::Failed,
+        })
     }
 
-    fn times(&self, exchange: &Exchange) -> CallTimes {
-        CallTimes {
-            requested_ms: exchange.times.requested_ms,
-            began_at: self.began_at,
-            latency: self.elapsed(),
-            is_conditional: false,
-            may_lag: self.was_paused,
+    fn is_superseded(&self, replica: &Replica, fill: &KeyFill) -> bool {
+        let pending = self.flights.failover.pending(replica, &fill.key);
+        let change = pending.map(|pending| EntryChange::fetch_of(&pending.view));
+        store::order(fill.times(), change) == FillOrder::Superseded
+    }
+}
+
+impl KeyFill {
+    /// Returns `None` unless the message has a valid key and a result.
+    pub(super) fn of_message(message: ProxiedFill) -> Option<Self> {
+        let commit = message.commit?;
+        Some(Self {
+            // A slice would keep the whole message alive.
+            key: Key::new(commit.key.to_vec()).ok()?,
+            revision: commit.fetch_started_revision,
+            started_at: message.started_at_ms,
+            result: commit.result?,
+            base: None,
+            fetched_by: commit.fetched_by,
+        })
+    }
+
+    pub(super) fn to_message(&self, status: u32, within: Option<Duration>) -> ProxiedFill {
+        ProxiedFill {
+            commit: Some(self.to_commit(self.result.clone(), self.revision)),
+            started_at_ms: self.started_at,
+            commit_within_ms: within.map(millis),
+            status,
         }
+    }
+
+    /// Builds the entry that a commit at `now` would store.
+    pub(super) fn view_at(&self, now: Millis) -> Option<View> {
+        View::unlogged(&self.result_at(now), self.base.as_ref(), self.revision, now)
+    }
+
+    /// Returns the size of the value that waits for the commit.
+    pub(super) fn bytes(&self) -> usize {
+        match &self.result {
+            commit_fetch::Result::Fetched(fetched) => fetched.value.len(),
+            _ => 0,
+        }
+    }
+
+    /// Returns the hash of the value that a revalidation refers to.
+    pub(super) fn base_hash(&self) -> Option<u64> {
+        match &self.result {
+            commit_fetch::Result::Revalidated(revalidated) => Some(revalidated.content_hash),
+            _ => None,
+        }
+    }
+
+    /// Turns a revalidation into the value that results from it.
+    pub(super) fn whole(&self) -> Option<Self> {
+        let commit_fetch::Result::Revalidated(revalidated) = &self.result else {
+            return None;
+        };
+        let view = self.view_at(self.started_at)?;
+        let result = commit_fetch::Result::Fetched(Fetched {
+            value: view.value()?,
+            content_type: view.content_type().to_owned(),
+            tags: view.tags().to_vec(),
+            lifetime: revalidated.lifetime,
+            took_ms: revalidated.took_ms,
+            age_ms: revalidated.age_ms,
+            validators: view.validators(),
+            directives: revalidated.directives.clone(),
+            source: revalidated.source,
+        });
+        Some(Self {
+            result,
+            ..self.clone()
+        })
+    }
+
+    /// Returns whether the fill revalidates another entry than the committed one.
+    async fn lacks_base(&self, replica: &Replica) -> bool {
+        let Some(hash) = self.base_hash() else {
+            return false;
+        };
+        let committed = replica.peek(&self.key).await.ok().flatten();
+        committed.is_none_or(|view| view.content_hash() != hash)
+    }
+
+    /// Returns the result, with all the time until `now` counted towards its age.
+    fn result_at(&self, now: Millis) -> commit_fetch::Result {
+        let mut result = self.result.clone();
+        if let Some((took_ms, age_ms, lifetime)) = times_of(&mut result) {
+            let delay_ms = now.saturating_sub(self.started_at).saturating_sub(*took_ms);
+            *took_ms += delay_ms;
+            allow_for_delay(lifetime, took_ms.saturating_add(age_ms), delay_ms);
+        }
+        result
+    }
+
+    fn times(&self) -> FillTimes {
+        let age_ms = match &self.result {
+            commit_fetch::Result::Fetched(fetched) => fetched.age_ms,
+            commit_fetch::Result::Revalidated(revalidated) => revalidated.age_ms,
+            _ => 0,
+        };
+        FillTimes {
+            started_at: self.started_at,
+            fetched_at: self.started_at.saturating_sub(age_ms),
+        }
+    }
+
+    fn to_commit(&self, result: commit_fetch::Result, revision: Revision) -> CommitFetch {
+        CommitFetch {
+            key: self.key.clone().into(),
+            fetch_started_revision: revision,
+            term: NO_TERM,
+            result: Some(result),
+            fetched_by: self.fetched_by,
+        }
+    }
+}
+
+impl FillOutcome {
+    pub(super) fn revision(self) -> Option<Revision> {
+        match self {
+            Self::Stored(revision) | Self::StoredStale(revision) => Some(revision),
+            _ => None,
+        }
+    }
+}
+
+impl Drop for ServedFill<'_> {
+    fn drop(&mut self) {
+        let is_unapplied = self.outcome.revision() > Some(self.replica.applied().revision);
+        let leader = match self.outcome {
+            FillOutcome::Pending(leader) => Some(leader),
+            _ => is_unapplied.then(|| self.replica.leader()).flatten(),
+        };
+        self.failover.release_own(self.key, &self.fill, leader);
+    }
+}
+
+/// Returns the duration of a response's call, its age before that, and its lifetime.
+fn times_of(result: &mut commit_fetch::Result) -> Option<(&mut Millis, Millis, &mut Lifetime)> {
+    match result {
+        commit_fetch::Result::Fetched(new) => {
+            Some((&mut new.took_ms, new.age_ms, new.lifetime.as_mut()?))
+        }
+        commit_fetch::Result::Revalidated(new) => {
+            Some((&mut new.took_ms, new.age_ms, new.lifetime.as_mut()?))
+        }
+        _ => None,
     }
 }

@@ -10,8 +10,8 @@ use super::{
     Disposition,
     body::{BodyBuffer, BodyWriter, Overflow},
     call::Purpose,
+    entry::KeyRules,
     fill::Call,
-    plan::KeyRules,
 };
 use crate::{
     refresh::BRIEF_WAIT,
@@ -47,7 +47,7 @@ impl Call<'_> {
     /// Sends the request, and reads the body for as long as it may be stored or has to be checked.
     pub(super) async fn exchange(&self) -> Result<Exchange, FetchFailed> {
         let KeyRules { proxy, http, .. } = self.rules;
-        let request = &self.claim.call.request;
+        let request = &self.listed.call.request;
         let (target, mut headers) = request.to_send(!self.purpose.is_alone());
         headers.extend(trace::headers());
         let revalidated = self.response_to_revalidate()?;
@@ -61,8 +61,9 @@ impl Call<'_> {
             kind: CallKind::Fetch(revalidated.map(|(stored, source)| (&stored.headers, source))),
             read_ahead: READ_AHEAD,
             idle_timeout: proxy.idle_timeout,
-            is_slow: self.calls.state().is_slow(&self.claim.key),
-            region: written_in.as_deref(),
+            is_slow: self.calls.state().is_slow(&self.listed.key),
+            region: written_in.as_deref().or(self.way.region.as_deref()),
+            tunnel: self.way.tunnel.clone(),
         };
         let clock = &self.calls.node().clock;
         let deadline = clock.deadline(self.rules.call_timeout());
@@ -96,7 +97,9 @@ impl Call<'_> {
         if is_event_stream && exchange.verdict != Verdict::Fail {
             exchange.verdict = Verdict::Withdraw;
             exchange.unread = Some((
-                BodyWriter::new(origin.body).buffer.clone(),
+                BodyWriter::new(origin.body, self.calls.node())
+                    .buffer
+                    .clone(),
                 Disposition::Streamed,
             ));
             return Ok(exchange);
@@ -115,7 +118,7 @@ impl Call<'_> {
             return Ok(exchange);
         }
         let has_length = origin.body.length().is_some();
-        let mut writer = BodyWriter::new(origin.body);
+        let mut writer = BodyWriter::new(origin.body, self.calls.node());
         self.read_body(&mut exchange, &mut writer, has_length, &deadline)
             .await
             .inspect_err(|failed| http.note_cut_body(origin.endpoint, *failed))?;
@@ -131,7 +134,8 @@ impl Call<'_> {
     /// for one caller comes from that caller's region, as it would directly.
     fn written_in(&self) -> Option<String> {
         let is_local = self.purpose.is_alone() && !self.rules.proxy.limits.restrict_calls();
-        (!is_local).then(|| self.calls.state().written_in(&self.claim.key))?
+        let known = || self.calls.state().written_in(&self.listed.key);
+        (!is_local).then(|| known().or_else(|| self.way.written_in.clone()))?
     }
 
     /// Buffers a body that has not arrived with its head, while readers who can take it so stream it.
@@ -185,7 +189,7 @@ impl Call<'_> {
             }
             None if is_storable && must_end => return Err(FailureClass::Timeout.into()),
             Some(Ok(Err(Overflow::TooLarge))) => (Disposition::TooLarge, Verdict::Withdraw),
-            Some(Ok(Err(Overflow::NoBudget))) => (Disposition::Unspecified, Verdict::Relay),
+            Some(Ok(Err(Overflow::NoBudget))) => (Disposition::Storable, Verdict::Relay),
             None if is_storable => (Disposition::Streamed, Verdict::Relay),
             None | Some(Err(_)) => (Disposition::Unshared, exchange.verdict),
         };
@@ -210,7 +214,7 @@ impl Call<'_> {
             rules.previous = Default::default();
         }
         let verdict = rules.verdict(response.status, &response.headers, exchange.times);
-        let mut per_call = self.claim.call.request.per_call.keys();
+        let mut per_call = self.listed.call.request.per_call.keys();
         let is_late = self.elapsed() >= self.rules.http.fetch_timeout();
         match verdict {
             Verdict::Store | Verdict::Copy if exchange.may_lack_write => Verdict::Relay,
@@ -242,7 +246,7 @@ impl Call<'_> {
         let is_partial = response.status == StatusCode::PARTIAL_CONTENT && !rules.is_item_range;
         let is_success = response.status.is_success() && exchange.verdict != Verdict::Fail;
         let may_be_not_found = rules.is_graphql && response.status == StatusCode::BAD_REQUEST;
-        if self.claim.call.request.is_head || is_partial || !(is_success || may_be_not_found) {
+        if self.listed.call.request.is_head || is_partial || !(is_success || may_be_not_found) {
             return Ok(());
         }
         let http = self.rules.http;

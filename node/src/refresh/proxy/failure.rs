@@ -7,21 +7,23 @@ use holdfast_proto::{Revision, peer::command::Op, v1::FailureClass};
 use super::{
     Disposition, Fault,
     call::Purpose,
+    decide::share::Audience,
     exchange::Exchange,
     fill::Call,
-    plan::usual_wait,
+    leader::LeaderLink,
     table::{Outcome, Received, Sharing},
 };
 use crate::{
     refresh::{
-        Failure, FetchOutcome, FetchReport,
+        COMMIT_TIMEOUT, Failure, FetchOutcome, FetchReport,
         breaker::{
             gate::BreakerPermit, health::indicates_outage, hold::hold_if_requested,
             outage::Observation,
         },
-        commit,
-        failover::NO_TERM,
-        fetch::flight::{attempt::FlightResult, call::CallFailure},
+        fetch::flight::{
+            attempt::{FetchAttempt, FlightResult},
+            call::CallFailure,
+        },
     },
     telemetry::metrics::upstream::CallOutcome,
     upstream::{
@@ -34,7 +36,7 @@ use crate::{
 impl<'a> Call<'a> {
     /// Counts the origin's silence as an outage, unless the call may be a long poll or the origin is only slow.
     pub(super) fn note_silence(&self, permit: &mut Option<BreakerPermit<'a>>) {
-        let call = &self.claim.call;
+        let call = &self.listed.call;
         let now = self.flight.replica.now();
         let is_hang = self.stored.is_some()
             && !self.queue.gate.is_slow(now)
@@ -81,6 +83,11 @@ impl<'a> Call<'a> {
         let outcome = match (result, &fault) {
             (_, Some(fault)) => CallOutcome::Failed(fault),
             _ if failure.is_some() => CallOutcome::CallersError,
+            (Ok(exchange), _)
+                if exchange.failure.status == 401 && exchange.verdict == Verdict::Copy =>
+            {
+                CallOutcome::CallersError
+            }
             (Ok(exchange), _) if exchange.is_confirmation => CallOutcome::Unchanged,
             (Ok(exchange), _) if matches!(exchange.failure.status, 404 | 410) => {
                 CallOutcome::Failed(&exchange.failure)
@@ -94,15 +101,18 @@ impl<'a> Call<'a> {
                 .metrics
                 .failover_fetched(failure.is_none());
         }
-        let is_late = self.claim.call.progress().is_silent;
+        let is_late = self.listed.call.progress().is_silent;
         let slow = &self.calls.state().slow;
         if fault.is_none() && (is_late || !slow.is_empty()) {
             // One late response after a quick one may only mark the end of a hang.
             let timeout = self.rules.http.fetch_timeout();
             let was_quick = self
-                .live()
-                .is_some_and(|stored| usual_wait(&stored.view) < timeout);
-            slow.set(&self.claim.key, (is_late && !was_quick).then_some(&[]));
+                .live_entry()
+                .is_some_and(|entry| entry.usual_wait() < timeout);
+            slow.set(
+                &self.listed.key,
+                (is_late && !was_quick).then_some(&self.start.log_time.to_le_bytes()),
+            );
         }
         if is_late && fault.is_none() && self.stored.is_some() {
             self.queue
@@ -127,18 +137,19 @@ impl<'a> Call<'a> {
         exchange: Option<Exchange>,
         failure: CallFailure,
         causes: &Causes,
+        mut link: LeaderLink,
     ) -> FetchReport {
         let failed = failure.failed;
-        let request = &self.claim.call.request;
+        let request = &self.listed.call.request;
         if indicates_outage(&failed) {
-            self.attempt(NO_TERM).note_outage(&self.calls.flights);
+            self.attempt().note_outage(&self.calls.flights);
         }
         if !failure.is_callers {
             let endpoint = self
                 .rules
                 .proxy
                 .throttles_by_endpoint()
-                .then_some(&self.claim.key[..]);
+                .then_some(&self.listed.key[..]);
             hold_if_requested(self.calls.node(), self.queue, &failed, endpoint).await;
         }
         // A redirect or client error may be due to this caller's headers.
@@ -160,9 +171,9 @@ impl<'a> Call<'a> {
         self.calls
             .state()
             .errors
-            .set(&self.claim.key, last.as_deref());
+            .set(&self.listed.key, last.as_deref());
         let now = self.flight.replica.now();
-        let report = if failed.status == 0 && self.claim.call.progress().is_silent {
+        let report = if failed.status == 0 && self.listed.call.progress().is_silent {
             FetchOutcome::Failed(Failure::unstored(failed.class, 1, now)).into()
         } else {
             self.back_off(failure, &causes.of(&failed))
@@ -172,20 +183,21 @@ impl<'a> Call<'a> {
             // It is the status of a token's issuer, and says nothing about the request.
             fault.status = 0;
         }
-        if let FetchOutcome::Failed(failure) = &report.outcome {
-            fault.retry_in = Fault::of_refusal(failure, now).retry_in;
+        if let FetchOutcome::Failed(recorded) = &report.outcome {
+            fault.retry_in = Fault::of_refusal(recorded, now).retry_in;
+            Box::pin(self.share_backoff(&mut link, failure, recorded)).await;
         }
+        link.end();
         let sharing = general.map(|_| Sharing {
-            reusable_for: Duration::MAX,
+            audience: Audience::Within(Duration::MAX),
             revision: Revision::MAX,
-            is_exclusive: false,
         });
         let received = exchange.map(|exchange| Received {
             sharing,
             ..self.received(&exchange, Disposition::Unshared)
         });
         let outcome = Outcome::Failed(fault, received.map(Arc::new));
-        self.claim
+        self.listed
             .call
             .publish(|progress| progress.outcome = Some(outcome));
         report
@@ -212,20 +224,26 @@ impl<'a> Call<'a> {
 
     fn record(&self, observation: Observation) {
         let is_read = matches!(self.purpose, Purpose::Read { .. });
-        let request = is_read.then_some(&self.claim.call.request);
+        let request = is_read.then_some(&self.listed.call.request);
         let breakers = &self.calls.flights.breakers;
-        breakers.observe(&self.claim.key, self.rules.policy, request, observation);
+        breakers.observe(&self.listed.key, self.rules.policy, request, observation);
     }
 
     /// Starts the key's backoff, and replicates it in the background.
     fn back_off(&self, failure: CallFailure, cause: &str) -> FetchReport {
-        let replica = self.flight.replica.clone();
-        let term = self.calls.fill_term(&replica);
-        let FlightResult { report, to_log } = self.attempt(term).failed(failure, cause);
+        let attempt = FetchAttempt {
+            term: self.shard.term(self.calls.node()),
+            ..self.attempt()
+        };
+        let FlightResult { report, to_log } = attempt.failed(failure, cause);
         if let Some(failure) = to_log {
-            // No retry: if this is lost, the next leader merely calls once too early.
+            let (replicas, shard) = (self.calls.node().replicas.clone(), self.shard.id);
+            // No retry: if this is lost, the next call is merely too early.
             self.calls.node().spawn("replicate failure", async move {
-                if let Err(error) = commit(&replica, Op::CommitFetch(failure)).await {
+                let deadline = replicas.clock().deadline(COMMIT_TIMEOUT);
+                if let Some(route) = replicas.route_to(shard)
+                    && let Err(error) = route.write(Op::CommitFetch(failure), None, &deadline).await
+                {
                     tracing::debug!(%error, "cannot replicate a fetch failure");
                 }
             });

@@ -13,8 +13,8 @@
 use std::{sync::Arc, time::Duration};
 
 use holdfast_proto::{
-    Revision,
     limits::TAGS_MAX,
+    peer::ValuePatch,
     timeline::Millis,
     v1::{FailureClass, Origin},
 };
@@ -24,10 +24,15 @@ use super::{
     Disposition, OriginCalls,
     body::BodyBuffer,
     call::Purpose,
+    claim::OriginWay,
+    decide::{
+        plan::LiveEntry,
+        share::{self, Audience},
+    },
+    entry::{KeyRules, KeyShard, Stored},
     exchange::Exchange,
-    plan::{KeyRules, Stored},
-    table::{CallClaim, Received, Sharing},
-    turn::Turn,
+    leader::LeaderLink,
+    table::{ListedCall, Moment, Received, Sharing},
 };
 use crate::{
     policy::{OnNotFound, OriginHeaders, accept::PreviousValue, millis},
@@ -35,17 +40,20 @@ use crate::{
         Failure, FetchCause, FetchOutcome, FetchQueue, FetchReport,
         breaker::gate::BreakerPermit,
         denials::DenialVerdict,
-        failover::NO_TERM,
         fetch::{
-            flight::{attempt::FetchAttempt, call::CallResult},
+            flight::{
+                attempt::FetchAttempt,
+                call::{CallResult, CallTimes},
+            },
             queue::Flight,
         },
     },
     upstream::{
-        FetchFailed, Value,
+        Content, FetchFailed, Value,
         cause::Causes,
         http::reverse::{
-            Fallback, Previous, Restriction, StoreRules, StoredResponse, Verdict, fields, key,
+            Fallback, Fill, Previous, ProxyRequest, Restriction, StoreRules, StoredResponse,
+            Verdict, fields, key,
         },
     },
 };
@@ -53,22 +61,18 @@ use crate::{
 /// A call that has started.
 pub(super) struct Call<'a> {
     pub(super) calls: &'a OriginCalls,
-    pub(super) claim: &'a CallClaim,
-    /// Is in no queue. It lets the call commit as a flight does.
+    pub(super) listed: &'a ListedCall,
+    pub(super) shard: KeyShard,
+    /// A flight that is in no queue. It lets the call use the rules by which flights interpret responses.
     pub(super) flight: Flight,
     pub(super) queue: &'a Arc<FetchQueue>,
     pub(super) rules: KeyRules<'a>,
     pub(super) purpose: Purpose,
     pub(super) stored: Option<Stored>,
-    /// Any change to the key after this revision wins over the response.
-    pub(super) revision: Revision,
-    /// See [`FetchAttempt::stale_after`].
-    pub(super) stale_after: Option<Revision>,
-    /// Its position among the key's calls, in the order of their starts.
-    pub(super) position: u64,
-    /// On the monotonic clock.
-    pub(super) began: Duration,
-    /// In log time.
+    pub(super) way: OriginWay,
+    /// Any write to the key after this moment wins over the response.
+    pub(super) start: Moment,
+    /// The time of the start by the flight's replica, which stands in for a shard that this node does not hold.
     pub(super) began_at: Millis,
     /// This process was paused during the exchange, so the response may have waited for long in its socket.
     pub(super) was_paused: bool,
@@ -77,56 +81,61 @@ pub(super) struct Call<'a> {
 impl<'a> Call<'a> {
     /// Ends the call with what the origin has done.
     pub(super) async fn conclude(
-        mut self,
+        self,
         mut result: Result<Exchange, FetchFailed>,
         causes: &Causes,
-        turn: Turn,
+        mut link: LeaderLink,
         permit: Option<BreakerPermit<'a>>,
     ) {
         let mut failure = self.failure_of(&result);
         self.record_health(&result, failure, causes, permit);
-        self.claim.call.settled.cancel();
+        self.listed.call.settled.cancel();
         if let Ok(exchange) = &result {
             self.try_lifetimes(exchange);
         }
         // Readers that joined after a reload must not get the old source's response.
-        let is_redefined = self.attempt(NO_TERM).is_redefined();
+        let is_redefined = self.attempt().is_redefined();
         let mut denial = None;
         if let Ok(exchange) = &mut result
             && !is_redefined
         {
-            if failure.is_none() {
-                self.note_success(exchange);
+            if failure.is_none() && exchange.response.status.as_u16() < 400 {
+                self.attempt()
+                    .note_success(&self.calls.flights, self.start.at);
+                link.result.has_succeeded = true;
             }
             denial = Box::pin(self.judge_denial(exchange)).await;
-            if denial == Some(DenialVerdict::Confirmed) && failure.take().is_some() {
+            if matches!(denial, Some((DenialVerdict::Confirmed, _))) && failure.take().is_some() {
                 exchange.verdict = Verdict::Withdraw;
             }
         }
-        let report = match (result, failure) {
-            (Ok(exchange), _) if denial == Some(DenialVerdict::Doubted) => {
-                self.relay_denial(&exchange)
+        let report = match (result, failure, denial) {
+            (Ok(exchange), _, Some((DenialVerdict::Doubted, revision))) => {
+                link.end();
+                self.relay_denial(&exchange, revision)
             }
-            (result, Some(failure)) => Box::pin(self.fail(result.ok(), failure, causes)).await,
-            (Ok(exchange), None) if is_redefined => {
-                self.claim
+            (result, Some(failure), _) => {
+                Box::pin(self.fail(result.ok(), failure, causes, link)).await
+            }
+            (Ok(exchange), ..) if is_redefined => {
+                self.listed
                     .call
-                    .respond(self.received(&exchange, Disposition::Unspecified));
+                    .respond(self.received(&exchange, Disposition::Storable));
                 self.flight.set_overtaken();
                 FetchOutcome::NotLeading.into()
             }
-            (Ok(exchange), None) => Box::pin(self.fill(exchange, turn)).await,
-            (Err(_), None) => return,
+            (Ok(exchange), ..) => Box::pin(self.fill(exchange, link)).await,
+            (Err(_), ..) => return,
         };
         let calls = self.calls;
-        self.claim
+        self.listed
             .call
             .publish(|progress| progress.report = Some(report));
-        let is_last = calls.state().calls.of(&self.claim.key).len() == 1;
+        let is_last = calls.state().calls.of(&self.listed.key).len() == 1;
         if self.flight.is_overtaken() && is_last && matches!(self.purpose, Purpose::Read { .. }) {
             calls
                 .flights
-                .request_refresh(&self.claim.key, FetchCause::Repeat);
+                .request_refresh(&self.listed.key, FetchCause::Repeat);
         }
     }
 
@@ -135,13 +144,13 @@ impl<'a> Call<'a> {
         let head = self.prepare(exchange).filter(|head| !head.is_copy);
         let disposition = head
             .as_ref()
-            .map_or(Disposition::Copied, |_| Disposition::Unspecified);
+            .map_or(Disposition::Copied, |_| Disposition::Storable);
         let received = Received {
             body: Some(body.clone()),
             sharing: head.map(|head| self.sharing(&head, None)),
             ..self.received(exchange, disposition)
         };
-        self.claim
+        self.listed
             .call
             .publish(|progress| progress.arriving = Some(Arc::new(received)));
     }
@@ -151,22 +160,28 @@ impl<'a> Call<'a> {
             .node()
             .clock
             .monotonic()
-            .saturating_sub(self.began)
+            .saturating_sub(self.start.at)
     }
 
     /// Returns the stored entry, if it may be served.
     pub(super) fn live(&self) -> Option<&Stored> {
-        self.stored.as_ref().filter(|stored| stored.is_live)
+        self.stored.as_ref().filter(|stored| stored.entry.is_live())
+    }
+
+    pub(super) fn live_entry(&self) -> Option<LiveEntry> {
+        let entry = &self.live()?.entry;
+        Some(
+            self.rules
+                .live_entry(&self.listed.key, &entry.view, entry.read_at),
+        )
     }
 
     /// Returns the stored response whose validators the call sends, and their source.
     pub(super) fn response_to_revalidate(
         &self,
     ) -> Result<Option<(&StoredResponse, u64)>, FetchFailed> {
-        let request = &self.claim.call.request;
-        let known = self
-            .attempt(NO_TERM)
-            .validators_to_send(&self.policy_tags()?);
+        let request = &self.listed.call.request;
+        let known = self.attempt().validators_to_send(&self.policy_tags()?);
         let stored = self
             .stored
             .as_ref()
@@ -185,11 +200,11 @@ impl<'a> Call<'a> {
             explicit,
             ..
         } = self.rules;
-        let request = &self.claim.call.request;
+        let request = &self.listed.call.request;
         let live = self.stored.as_ref().and_then(Stored::live);
         let has_window = policy.stale_if_error.as_millis() > 0;
         StoreRules {
-            bytes_max: self.attempt(NO_TERM).value_bytes_max(),
+            bytes_max: self.attempt().value_bytes_max(),
             tags_max: TAGS_MAX.saturating_sub(policy.tags.len()),
             honours_origin: policy.origin == OriginHeaders::Honour,
             negative_ttl: policy.negative_ttl,
@@ -207,6 +222,7 @@ impl<'a> Call<'a> {
             },
             withdraw_on: &proxy.withdraw_on,
             is_private_cache: request.is_private(),
+            is_anonymous: self.rules.http.is_anonymous(request.caller.as_ref()),
             is_narrowed: self.is_narrowed(),
             is_item_range: request.headers.contains_key(RANGE),
             is_graphql: proxy.graphql.matches_path(&request.target)
@@ -232,12 +248,12 @@ impl<'a> Call<'a> {
     }
 
     fn is_narrowed(&self) -> bool {
-        let mut per_call = self.claim.call.request.per_call.keys();
+        let mut per_call = self.listed.call.request.per_call.keys();
         self.purpose.is_alone() && per_call.any(fields::narrows_response)
     }
 
     pub(super) fn policy_tags(&self) -> Result<Vec<String>, FailureClass> {
-        let key = &self.claim.key;
+        let key = &self.listed.key;
         let tags = self
             .rules
             .all
@@ -246,37 +262,30 @@ impl<'a> Call<'a> {
         tags.ok_or(FailureClass::Refused)
     }
 
-    pub(super) fn attempt(&self, term: u64) -> FetchAttempt<'_> {
-        FetchAttempt {
-            node: self.calls.node(),
-            flight: &self.flight,
-            queue: self.queue,
-            upstream: self.rules.upstream,
-            policy: self.rules.policy,
-            explicit: self.rules.explicit,
-            source: self.rules.all.source(&self.claim.key),
-            proxy: Some(self.rules.proxy),
-            term,
-            started: self.revision,
-            stale_after: self.stale_after,
-            is_probe: self.flight.is_probe(),
-            stored: self.stored.as_ref().map(|stored| &stored.view),
-            live: self.live().map(|stored| &stored.view),
-        }
+    pub(super) fn attempt(&self) -> FetchAttempt<'_> {
+        let entry = self.stored.as_ref().map(|stored| &stored.entry);
+        self.rules.attempt(
+            self.calls.node(),
+            &self.flight,
+            self.queue,
+            self.start.revision,
+            entry,
+        )
     }
 
     /// Commits the response, its copy, or the deletion of the entry that it supersedes.
-    async fn fill(&mut self, mut exchange: Exchange, turn: Turn) -> FetchReport {
-        let claim = self.claim;
+    async fn fill(&self, mut exchange: Exchange, mut link: LeaderLink) -> FetchReport {
+        let listed = self.listed;
         let replica = self.flight.replica.clone();
-        self.calls.state().errors.set(&claim.key, None);
+        self.calls.state().errors.set(&listed.key, None);
         let prepared = self
             .prepare(&exchange)
+            .filter(|prepared| prepared.is_copy || self.attempt().refusal(prepared).is_none())
             .filter(|_| exchange.unread.is_none());
         let disposition = match (&exchange.unread, &prepared, exchange.verdict) {
             (Some((_, disposition)), ..) => *disposition,
             (_, Some(prepared), _) if prepared.is_copy => Disposition::Copied,
-            (_, Some(_), _) => Disposition::Unspecified,
+            (_, Some(_), _) => Disposition::Storable,
             (.., Verdict::Store | Verdict::Copy) => {
                 exchange.verdict = Verdict::Withdraw;
                 Disposition::TooLarge
@@ -285,44 +294,50 @@ impl<'a> Call<'a> {
             _ => Disposition::Unshared,
         };
         self.rules.proxy.predict(
-            &claim.key,
+            &listed.key,
             &exchange.response,
             disposition,
             self.store_rules().bytes_max,
             self.live().is_some(),
         );
         if matches!(disposition, Disposition::Streamed | Disposition::Unshared)
-            && claim.call.progress().is_silent
+            && listed.call.progress().is_silent
         {
-            self.calls.state().note_long_poll(&claim.key);
+            self.calls.state().note_long_poll(&listed.key);
+            link.result.is_long_poll = true;
         }
         self.note_response(&exchange, prepared.is_some());
         let unstored =
             FetchOutcome::Failed(Failure::unstored(FailureClass::NoStore, 1, replica.now()));
         let withdraws = exchange.verdict == Verdict::Withdraw && self.stored.is_some();
         if prepared.is_none() && !withdraws {
-            self.queue.gate.failures.forget(&claim.key);
-            self.claim
+            link.end();
+            self.queue.gate.failures.forget(&listed.key);
+            self.listed
                 .call
                 .respond(self.received(&exchange, disposition));
             return unstored.into();
         }
-        claim.call.publish(|progress| progress.is_committing = true);
+        listed
+            .call
+            .publish(|progress| progress.is_committing = true);
         let reusable = prepared.as_ref().filter(|prepared| !prepared.is_copy);
         let sharing = reusable.map(|prepared| self.sharing(prepared, Some(&exchange.response)));
-        let is_changing =
-            self.stored.is_some() && sharing.as_ref().is_some_and(|sharing| sharing.is_exclusive);
+        let is_changing = self.stored.is_some()
+            && sharing
+                .as_ref()
+                .is_some_and(|sharing| sharing.audience == Audience::OwnReader);
         let changing = &self.calls.state().changing;
         if is_changing || !changing.is_empty() {
-            changing.set(&claim.key, is_changing.then_some(&[]));
+            changing.set(&listed.key, is_changing.then_some(&[]));
         }
         let received = Received {
             sharing,
             age_ms: reusable.map_or(0, |prepared| millis(prepared.took + prepared.control.age)),
             ..self.received(&exchange, disposition)
         };
-        let report = self.store(&exchange, prepared, received, turn).await;
-        if disposition == Disposition::Unspecified {
+        let report = self.store(&exchange, prepared, received, link).await;
+        if disposition == Disposition::Storable {
             report
         } else {
             unstored.into()
@@ -332,7 +347,7 @@ impl<'a> Call<'a> {
     /// Records what a response says beyond its own key.
     fn note_response(&self, exchange: &Exchange, is_kept: bool) {
         let KeyRules { proxy, .. } = self.rules;
-        let request = &self.claim.call.request;
+        let request = &self.listed.call.request;
         let response = &exchange.response;
         if is_kept {
             self.queue.record_latency(self.elapsed());
@@ -340,7 +355,7 @@ impl<'a> Call<'a> {
         let restriction = Restriction::of(&response.headers, true, request.is_private());
         let is_no_store =
             exchange.verdict == Verdict::Withdraw && restriction == Some(Restriction::NoStore);
-        self.attempt(NO_TERM).note_no_store(is_no_store);
+        self.attempt().note_no_store(is_no_store);
         let stored = self
             .stored
             .as_ref()
@@ -357,7 +372,7 @@ impl<'a> Call<'a> {
 
     /// Decides who may share a response. It is `whole` once its body has arrived.
     fn sharing(&self, result: &CallResult, whole: Option<&StoredResponse>) -> Sharing {
-        let lifetime = self.attempt(NO_TERM).lifetime(result, false);
+        let lifetime = self.attempt().lifetime(result, false);
         let window_ms = lifetime
             .fresh_ms
             .saturating_add(lifetime.stale_while_revalidate_ms);
@@ -372,9 +387,8 @@ impl<'a> Call<'a> {
                 .is_some_and(|(new, (old, _))| new.repeats(old))
         };
         Sharing {
-            reusable_for,
-            revision: self.revision,
-            is_exclusive: reusable_for.is_zero() && !is_repeat(),
+            audience: share::audience(reusable_for, is_repeat),
+            revision: self.start.revision,
         }
     }
 
@@ -387,6 +401,67 @@ impl<'a> Call<'a> {
             revision: None,
             pending: None,
             age_ms: 0,
+        }
+    }
+
+    /// Builds the entry's new value. Returns `None` unless the response is to be stored, and fits.
+    pub(super) fn prepare(&self, exchange: &Exchange) -> Option<CallResult> {
+        let response = &exchange.response;
+        let is_copy = exchange.verdict == Verdict::Copy;
+        if !is_copy && exchange.verdict != Verdict::Store {
+            return None;
+        }
+        let vary_headers = &self.rules.proxy.vary_headers;
+        let sent = &self.listed.call.request;
+        // A 304 does not show that this caller would get the same body: two tenants' ETags may be equal.
+        let original = exchange.is_confirmation.then(|| response.request());
+        let original = original.flatten().map(|original| ProxyRequest {
+            caller: sent.caller.clone(),
+            ..original
+        });
+        let request = original
+            .as_ref()
+            .unwrap_or(sent)
+            .for_refresh(|name| response.varies_by(name) || vary_headers.lists(name.as_str()));
+        let stored = self
+            .stored
+            .as_ref()
+            .and_then(|stored| stored.response.as_ref());
+        let same = stored.filter(|(old, _)| {
+            old.status == response.status && old.body == response.body && old.matches(&request)
+        });
+        let fill = Fill {
+            key: &self.listed.key,
+            request: &request,
+            rules: self.store_rules(),
+            times: exchange.times,
+            source: exchange.source,
+            same_body: same.map(|(_, value)| &value[..]),
+        };
+        let (fetched, directives) = fill.value(response, is_copy)?;
+        let patch = match (&fetched.content, fill.same_body) {
+            (Content::Value(new), Some(old)) => Some(ValuePatch::between(old, &new.body)),
+            _ => None,
+        };
+        let attempt = self.attempt();
+        let tags = self.policy_tags().ok()?;
+        let mut result = attempt
+            .interpret(fetched, directives, &tags, self.times(exchange))
+            .ok()?;
+        result.patch = patch.filter(|_| attempt.is_patchable(&result));
+        result.is_copy = is_copy;
+        result.repeats_body =
+            same.is_some() && response.status.is_success() && !response.body.is_empty();
+        Some(result)
+    }
+
+    pub(super) fn times(&self, exchange: &Exchange) -> CallTimes {
+        CallTimes {
+            requested_ms: exchange.times.requested_ms,
+            began_at: self.began_at,
+            latency: self.elapsed(),
+            is_conditional: false,
+            may_lag: self.was_paused,
         }
     }
 }

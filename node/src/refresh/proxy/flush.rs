@@ -3,17 +3,71 @@
 //! A script that reads through a proxy and then looks at the entry finds it, on any node. This is best effort: a
 //! request spends at most half of its time on it, and none without a leader.
 
-use std::{collections::BTreeMap, slice, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    slice,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
 
 use futures::future::join_all;
 use holdfast_proto::{Key, Revision, ShardId, peer::FlushFillsRequest, timeline::Phase};
 use holdfast_raft::{Deadline, InMemory, Leader, Route};
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
-use super::{OriginCalls, table::SharedCall};
+use super::OriginCalls;
 use crate::refresh::{COMMIT_TIMEOUT, fetch::flight::group::GROUP_DELAY};
 
 /// The longest that a request waits for a flush.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The fills that this node is committing, or sending to their leader. Each has a token that its end cancels.
+#[derive(Default)]
+pub(super) struct RunningCommits {
+    by_key: Mutex<BTreeMap<(Key, u64), (ShardId, CancellationToken)>>,
+    last_number: AtomicU64,
+}
+
+/// Makes flushes wait until it is dropped.
+pub(super) struct RunningCommit<'a> {
+    commits: &'a RunningCommits,
+    id: (Key, u64),
+}
+
+impl RunningCommits {
+    pub(super) fn begin(&self, key: &Key, shard: ShardId) -> RunningCommit<'_> {
+        let id = (
+            key.clone(),
+            self.last_number.fetch_add(1, Ordering::Relaxed),
+        );
+        self.by_key
+            .lock()
+            .insert(id.clone(), (shard, CancellationToken::new()));
+        RunningCommit { commits: self, id }
+    }
+
+    /// Returns the commits of `keys`, or all if that is empty.
+    fn of(&self, keys: &[Key]) -> Vec<(ShardId, CancellationToken)> {
+        let by_key = self.by_key.lock();
+        if keys.is_empty() {
+            return by_key.values().cloned().collect();
+        }
+        let of_key = |key: &Key| by_key.range((key.clone(), 0)..=(key.clone(), u64::MAX));
+        keys.iter()
+            .flat_map(of_key)
+            .map(|(_, commit)| commit.clone())
+            .collect()
+    }
+}
+
+impl Drop for RunningCommit<'_> {
+    fn drop(&mut self) {
+        if let Some((_, ended)) = self.commits.by_key.lock().remove(&self.id) {
+            ended.cancel();
+        }
+    }
+}
 
 impl OriginCalls {
     /// Returns whether some node may have a pending fill of the key.
@@ -55,8 +109,7 @@ impl OriginCalls {
     /// for each shard that it leads.
     pub(crate) async fn flush_own(&self, keys: &[Key]) -> BTreeMap<ShardId, Revision> {
         let node = self.node();
-        self.await_commits(self.state().calls.committing(keys))
-            .await;
+        self.await_commits(keys).await;
         let mut revisions = BTreeMap::new();
         if keys.is_empty() {
             let held = node.replicas.held();
@@ -95,8 +148,7 @@ impl OriginCalls {
 
     /// Commits this node's own fills of one key.
     pub(in crate::refresh) async fn flush_key(&self, key: &Key) {
-        self.await_commits(self.state().calls.committing(slice::from_ref(key)))
-            .await;
+        self.await_commits(slice::from_ref(key)).await;
     }
 
     async fn flush(&self, routes: Vec<&Route>, keys: &[Key], deadline: &Deadline) {
@@ -112,8 +164,7 @@ impl OriginCalls {
         let deadline = deadline.at_most(FLUSH_TIMEOUT.min(deadline.left() / 2));
         let flush = async {
             // This node may have fetched for a shard that it does not lead.
-            self.await_commits(self.state().calls.committing(keys))
-                .await;
+            self.await_commits(keys).await;
             let leaders = by_leader
                 .values()
                 .map(|routes| self.flush_leader(routes, keys, &deadline));
@@ -174,19 +225,19 @@ impl OriginCalls {
         }
     }
 
-    async fn await_commits(&self, calls: Vec<(ShardId, Arc<SharedCall>)>) {
+    async fn await_commits(&self, keys: &[Key]) {
         let deadline = self.node().clock.deadline(COMMIT_TIMEOUT);
-        for (shard, _) in &calls {
+        let commits = self.state().commits.of(keys);
+        for (shard, _) in &commits {
             self.flights.commit_groups.hurry(*shard);
         }
-        for (shard, call) in calls {
-            let mut progress = call.subscribe();
-            while !deadline.has_passed() {
-                let ended = progress.wait_for(|progress| progress.report.is_some());
-                if tokio::time::timeout(GROUP_DELAY, ended).await.is_ok() {
-                    break;
-                }
-                // The fill may have waited for an earlier one, and joined the next group.
+        for (shard, ended) in commits {
+            while !deadline.has_passed()
+                && tokio::time::timeout(GROUP_DELAY, ended.cancelled())
+                    .await
+                    .is_err()
+            {
+                // The fill may have joined the next group.
                 self.flights.commit_groups.hurry(shard);
             }
         }

@@ -1,10 +1,10 @@
 //! Calls the origin from this node for a write, or for a read whose response is not to be stored.
 
-use std::time::Duration;
+use std::{convert::Infallible, future::pending, time::Duration};
 
 use holdfast_proto::{Key, v1::FailureClass};
 
-use super::{Fault, OriginCalls, failure::is_callers_error, plan::KeyRules};
+use super::{Fault, OriginCalls, entry::KeyRules, failure::is_callers_error};
 use crate::{
     refresh::{
         BRIEF_WAIT,
@@ -18,7 +18,7 @@ use crate::{
     telemetry::metrics::upstream::{CallOutcome, FetchReason},
     upstream::{
         FetchFailed, cause,
-        http::reverse::{CallKind, Identity, OriginCall, OriginResponse, Upload},
+        http::reverse::{CallKind, CallerState, Identity, OriginCall, OriginResponse, Upload},
     },
 };
 
@@ -81,23 +81,33 @@ impl OriginCalls {
         });
         let began = node.clock.monotonic();
         let mut upload = passed.call.upload().map(Upload::progress);
+        let mut moved_at = began;
         let timed_out = async {
             while let Some(progress) = &mut upload {
                 match tokio::time::timeout(passed.timeout, progress.changed()).await {
-                    // A long upload is an open stream, which must not starve the other calls.
-                    Ok(Ok(())) if node.clock.monotonic() > began + BRIEF_WAIT => turn = None,
-                    Ok(Ok(())) => {}
+                    Ok(Ok(())) => moved_at = node.clock.monotonic(),
                     Ok(Err(_)) => upload = None,
                     Err(_) => return,
                 }
             }
             tokio::time::sleep(passed.timeout).await;
         };
+        // A long upload is an open stream, which must not starve the other calls.
+        let return_turn = async {
+            if let Some(upload) = passed.call.upload() {
+                tokio::time::sleep(BRIEF_WAIT).await;
+                if upload.is_running() {
+                    turn = None;
+                }
+            }
+            pending::<Infallible>().await
+        };
         let exchange = async {
             tokio::select! {
                 biased;
                 called = rules.http.call(&passed.call) => called,
                 () = timed_out => Err(FailureClass::Timeout.into()),
+                never = return_turn => match never {},
             }
         };
         let (result, causes) = cause::capture(Box::pin(exchange)).await;
@@ -108,7 +118,22 @@ impl OriginCalls {
                 queue.gate.outages.record(observation, features, node.now());
             }
         };
+        // A caller that has only just sent a part is not to blame for a connection that the origin closes.
+        let has_paused = began + took >= moved_at + BRIEF_WAIT.min(passed.timeout / 2);
+        let is_left = match passed.call.upload().map(Upload::caller_state) {
+            Some(CallerState::Failed) => true,
+            Some(CallerState::Silent) => has_paused,
+            Some(CallerState::Sending) | None => false,
+        };
         let response = result.map_err(|failed: FetchFailed| {
+            let fault = Fault {
+                status: 0,
+                ..Fault::of_call(&failed)
+            };
+            if is_left {
+                queue.metrics.called(CallOutcome::CallersError, took);
+                return fault;
+            }
             observe(Some(&failed));
             queue.metrics.called(CallOutcome::Failed(&failed), took);
             if queue.gate.may_warn(node.now()).is_some() {
@@ -119,13 +144,11 @@ impl OriginCalls {
                     "cannot pass a request through"
                 );
             }
-            Fault {
-                status: 0,
-                ..Fault::of_call(&failed)
-            }
+            fault
         })?;
         let failed = response.as_failure();
-        let is_callers = is_callers_error(&failed, true, is_callers);
+        let is_callers =
+            is_callers_error(&failed, true, is_callers) || (is_left && failed.status == 408);
         observe((!is_callers).then_some(&failed));
         if is_callers {
             queue.metrics.called(CallOutcome::CallersError, took);

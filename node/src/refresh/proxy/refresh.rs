@@ -15,8 +15,8 @@ use http::HeaderMap;
 use super::{
     OriginCalls,
     call::{CallOrder, Purpose},
-    plan::KeyRules,
-    table::{Admission, Outcome, SharedCall},
+    entry::{KeyRules, KeyShard},
+    table::{Admission, Moment, Outcome, SharedCall},
     turn::Turn,
     wait::is_unchanged,
 };
@@ -39,8 +39,21 @@ impl OriginCalls {
         let Flight { key, replica, .. } = flight;
         let rules = KeyRules::of(rules, key)?;
         let failed = |class| FetchOutcome::Failed(Failure::unstored(class, 1, replica.now()));
-        let arrival = self.moment(replica);
-        let stored = self.stored(key, None, replica, &rules).await;
+        // Another node's call makes this one needless, and may be waiting for the turn.
+        if flight.need() != Need::Newest
+            && let Some(other) = self
+                .state()
+                .claims
+                .held_by_other(key, Some(replica.node_id()))
+        {
+            drop(turn);
+            let ended = tokio::time::timeout(rules.http.fetch_timeout(), other.released()).await;
+            return ended.err().map(|_| failed(FailureClass::Timeout).into());
+        }
+        let shard = KeyShard::held_by(replica);
+        let arrival = self.moment(&shard);
+        let stored = self.entry(key, replica, &rules).await;
+        let stored = stored.map(|entry| entry.open(key, None));
         let response = stored.as_ref().and_then(|stored| stored.response.as_ref());
         let response = response.map(|(response, _)| response);
         if response.is_some_and(|stored| {
@@ -63,8 +76,8 @@ impl OriginCalls {
             let queue = self.flights.queues.get(&rules.policy.upstream);
             let live = stored
                 .as_ref()
-                .filter(|stored| stored.is_live)
-                .map(|stored| &stored.view);
+                .filter(|stored| stored.entry.is_live())
+                .map(|stored| &stored.entry.view);
             let recorded = queue.gate.failed(
                 key,
                 live,
@@ -91,7 +104,6 @@ impl OriginCalls {
                 .proxies
                 .admit(key, replica.shard(), &request, 0, shared_after)
             {
-                Admission::Full => return Some(FetchOutcome::Overloaded.into()),
                 Admission::Joined(call) => {
                     drop(turn);
                     call.is_awaited.store(true, Ordering::Relaxed);
@@ -100,12 +112,13 @@ impl OriginCalls {
                     }
                     call.subscribe()
                 }
-                Admission::Started(claim) => {
-                    claim.call.is_awaited.store(true, Ordering::Relaxed);
-                    let progress = claim.call.subscribe();
+                Admission::Started(listed) => {
+                    listed.call.is_awaited.store(true, Ordering::Relaxed);
+                    let progress = listed.call.subscribe();
                     self.start(CallOrder {
-                        claim,
-                        replica: replica.clone(),
+                        listed,
+                        shard,
+                        planned: None,
                         purpose: Purpose::Refresh(flight.need(), reason),
                         turn: Some(turn),
                     });
@@ -136,18 +149,13 @@ impl OriginCalls {
 }
 
 /// Returns whether a call that is in flight makes a refresh needless.
-async fn serves_refresh(
-    call: &SharedCall,
-    replica: &Replica,
-    key: &Key,
-    arrival: super::table::Moment,
-) -> bool {
+async fn serves_refresh(call: &SharedCall, replica: &Replica, key: &Key, arrival: Moment) -> bool {
     let progress = call.progress().clone();
     let has_ended =
         progress.report.is_some() || matches!(progress.outcome, Some(Outcome::Failed(..)));
     match progress.start {
         _ if has_ended || progress.is_silent => false,
-        Some(start) => is_unchanged(call, replica, key, &[], start.revision, arrival).await,
+        Some(start) => is_unchanged(replica, key, &[], start, arrival).await,
         None => true,
     }
 }

@@ -2,14 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-pub(crate) use holdfast_proto::peer::{
-    proxied_read::Fallback as StoredUse, proxied_reply::Disposition,
-};
 use holdfast_proto::{Key, Revision, reason, timeline::Millis, v1::FailureClass};
-use holdfast_raft::View;
 use http::header::RANGE;
 
-use super::peer::HeldResponse;
+use super::{Disposition, decide::plan::ReadDemand};
 use crate::{
     error::{Error, UpstreamFailure},
     policy::proxy::ProxySettings,
@@ -20,29 +16,36 @@ use crate::{
     },
 };
 
-/// A caller's read of one key. The fields are described at [`holdfast_proto::peer::ProxiedRead`].
+/// A caller's read of one key. See [`ReadDemand`] for the fields that it shares.
 #[derive(Clone)]
 pub(crate) struct ProxyRead {
     pub(crate) key: Key,
     pub(crate) request: ProxyRequest,
     pub(crate) max_age: Option<Duration>,
     pub(crate) is_outdated: bool,
+    /// The response is predicted to be unshareable, so the request is sent as it is and shares no call.
     pub(crate) is_alone: bool,
     pub(crate) has_stored: bool,
     pub(crate) fallback: StoredUse,
+    /// Lets the read return to a call that it has left. It is 0 if it never does.
     pub(crate) id: u64,
-    pub(crate) wait_max: Option<Duration>,
+}
+
+/// When a caller is served a stored response in place of a new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoredUse {
+    Never,
+    /// If the origin fails, or takes too long.
+    AfterWait,
+    AfterFailure,
+    /// The caller has been served, and this is the refresh of its entry.
+    AtOnce,
 }
 
 /// The result of a read. A `revision` is that at which the key's entry must be read.
 pub(crate) enum Reply {
     /// The stored response may be served. If it `is_fetched`, it is the response to this read.
     Stored { entry: EntryRef, is_fetched: bool },
-    /// The leader has stored the response to this read, and holds it in case the entry cannot be read.
-    Filled {
-        revision: Revision,
-        held: HeldResponse,
-    },
     Response {
         relayed: Relayed,
         revision: Option<Revision>,
@@ -55,11 +58,11 @@ pub(crate) enum Reply {
         relayed: Option<Relayed>,
         entry: Option<EntryRef>,
     },
-    /// No node with the key's shard has taken the read.
+    /// This node does not hold the key's shard and has not reached its leader, or it is stopping.
     Unavailable,
 }
 
-/// The key's entry, as the node that replies has found it.
+/// The key's entry, as the read has found it.
 #[derive(Clone)]
 pub(crate) enum EntryRef {
     /// It must be read at this revision or later.
@@ -72,14 +75,10 @@ pub(crate) struct Relayed {
     pub(crate) response: StoredResponse,
     /// The body, unless `response` has it.
     pub(crate) stream: Option<BodyStream>,
-    /// The origin has sent the whole body, even if it comes as a stream from another node.
+    /// The origin has sent the whole body, or a range is cut from it once it has.
     pub(crate) is_complete: bool,
-    /// The stream comes from another node.
-    pub(super) is_from_leader: bool,
     pub(crate) disposition: Disposition,
     pub(crate) age_ms: Millis,
-    /// The entry that the leader is committing for it, without its value.
-    pub(crate) pending: Option<View>,
 }
 
 /// Why a request has no new response.
@@ -98,24 +97,14 @@ impl ProxyRead {
     pub(crate) fn widens_range(&self) -> bool {
         !self.is_alone && self.request.per_call.contains_key(RANGE)
     }
-}
 
-impl Reply {
-    /// Returns whether the origin has responded to this read.
-    pub(super) fn is_answered(&self) -> bool {
-        matches!(
-            self,
-            Self::Response { .. }
-                | Self::Filled { .. }
-                | Self::Stored {
-                    is_fetched: true,
-                    ..
-                }
-        )
-    }
-
-    pub(super) fn is_unconnected(&self) -> bool {
-        matches!(self, Self::Failed { fault, .. } if fault.is_called && fault.class == FailureClass::Connect)
+    pub(super) fn demand(&self) -> ReadDemand {
+        ReadDemand {
+            max_age: self.max_age,
+            is_outdated: self.is_outdated,
+            has_stored: self.has_stored,
+            fallback: self.fallback,
+        }
     }
 }
 
@@ -135,21 +124,9 @@ impl Relayed {
             response,
             stream: None,
             is_complete: true,
-            is_from_leader: false,
             disposition,
             age_ms: 0,
-            pending: None,
         }
-    }
-
-    /// Returns the response that a pending fill holds for a read.
-    pub(super) fn of_fill(fill: &PendingFill, read: &ProxyRead) -> Option<Self> {
-        let entry = (fill.view.content_type(), &fill.view.value()?);
-        let response = StoredResponse::of_entry(&read.key, entry, read.request.caller.as_ref())?;
-        Some(Self {
-            pending: Some(fill.view.record().into()),
-            ..Self::whole(response, Disposition::Unspecified)
-        })
     }
 }
 

@@ -2,19 +2,21 @@
 
 use std::{
     collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
 use holdfast_proto::{Key, Revision, ShardId, timeline::Millis};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Disposition, Fault, ProxyRead, ProxyState, body::BodyBuffer};
+use super::{
+    Disposition, Fault, ProxyRead, ProxyState,
+    body::BodyBuffer,
+    decide::share::{Audience, CallStage},
+    entry::KeyEntry,
+};
 use crate::{
     access_times::own_key,
     refresh::{FetchOutcome, FetchReport, PendingFill},
@@ -23,8 +25,6 @@ use crate::{
 
 /// So many shared calls of one key overlap. Further readers share the next.
 const OVERLAP_MAX: usize = 4;
-/// Calls outlive their readers, so the number of readers does not bound them.
-const CALLS_MAX: usize = 20_000;
 
 #[derive(Default)]
 pub(super) struct CallTable(Mutex<Calls>);
@@ -32,7 +32,6 @@ pub(super) struct CallTable(Mutex<Calls>);
 #[derive(Default)]
 struct Calls {
     by_key: HashMap<Key, KeyCalls>,
-    count: usize,
     last_number: u64,
 }
 
@@ -40,17 +39,6 @@ struct KeyCalls {
     shard: ShardId,
     /// In the order of their numbers.
     calls: Vec<Arc<SharedCall>>,
-    fills: Arc<KeyFills>,
-}
-
-/// Orders the fills of one key's overlapping calls.
-pub(super) struct KeyFills {
-    /// Counts the calls that have started. A call may start before one that was admitted earlier.
-    started: AtomicU64,
-    /// The position of the latest call that has a response to commit.
-    newest: Mutex<u64>,
-    /// Held during a commit.
-    pub(super) committing: Semaphore,
 }
 
 /// One call to the origin.
@@ -65,10 +53,6 @@ pub(super) struct SharedCall {
     pub(super) is_first: bool,
     /// A flight waits for its commit.
     pub(super) is_awaited: AtomicBool,
-    /// Its position among the key's calls, in the order of their starts. It is last until it has started.
-    position: AtomicU64,
-    /// The revisions at which calls with earlier positions were committed. This call's response is newer.
-    older_fills: Mutex<Vec<Revision>>,
     progress: watch::Sender<Progress>,
     /// Cancelled once the origin has responded or been silent for long, so that another call may start.
     pub(super) settled: CancellationToken,
@@ -77,6 +61,10 @@ pub(super) struct SharedCall {
 
 #[derive(Clone, Default)]
 pub(super) struct Progress {
+    /// The claim is on its way to the leader.
+    pub(super) is_claiming: bool,
+    /// Since when the claim has been waiting for the running call of another node, on the monotonic clock.
+    pub(super) awaits_call_since: Option<Duration>,
     pub(super) start: Option<Moment>,
     /// The origin has not responded within `fetch_timeout`.
     pub(super) is_silent: bool,
@@ -89,10 +77,11 @@ pub(super) struct Progress {
     pub(super) report: Option<FetchReport>,
 }
 
-/// A monotonic time, and the revision that the replica had applied then.
+/// A monotonic time, with the shard's log time and its last known revision.
 #[derive(Clone, Copy)]
 pub(super) struct Moment {
     pub(super) at: Duration,
+    pub(super) log_time: Millis,
     pub(super) revision: Revision,
 }
 
@@ -100,8 +89,16 @@ pub(super) struct Moment {
 pub(super) enum Outcome {
     Response(Arc<Received>),
     Failed(Fault, Option<Arc<Received>>),
-    /// The call was not made, or has ended without a result. Its readers start over.
-    Skipped,
+    /// The key's entry or backoff has changed before the call was made, perhaps by a call that it `has_waited` for.
+    Needless {
+        /// The entry, for a node that does not hold its shard.
+        found: Option<Box<KeyEntry>>,
+        has_waited: bool,
+    },
+    /// The shard's leader cannot be reached, and this node does not hold the shard.
+    Unavailable,
+    /// The call has ended without a result. Its readers start over.
+    Cancelled,
 }
 
 /// A response, and what its readers must know to share it.
@@ -120,31 +117,25 @@ pub(super) struct Received {
 }
 
 pub(super) struct Sharing {
-    /// It serves the readers who arrive within this long of the call's start.
-    pub(super) reusable_for: Duration,
+    pub(super) audience: Audience,
     /// It reflects the changes up to this revision.
     pub(super) revision: Revision,
-    /// It may not be reused, and nothing shows that another request would have got the same. It may be a ticket or
-    /// a new ID, so only the call's own reader gets it.
-    pub(super) is_exclusive: bool,
 }
 
 /// Keeps a call in the table until it is dropped.
-pub(super) struct CallClaim {
+pub(super) struct ListedCall {
     state: Arc<ProxyState>,
     pub(super) key: Key,
     pub(super) call: Arc<SharedCall>,
-    pub(super) fills: Arc<KeyFills>,
     /// The call that must be settled before this one starts.
     pub(super) predecessor: Option<CancellationToken>,
 }
 
 /// The result of asking for a new call.
 pub(super) enum Admission {
-    Started(CallClaim),
+    Started(ListedCall),
     /// Another reader has just started one.
     Joined(Arc<SharedCall>),
-    Full,
 }
 
 impl CallTable {
@@ -167,27 +158,6 @@ impl CallTable {
         self.of(&read.key).into_iter().find(|call| {
             read.id != 0 && call.read_id == read.id && call.progress().outcome.is_none()
         })
-    }
-
-    /// Returns the calls that wait only for their commits, with their shards: those of `keys`, or all if that is empty.
-    pub(super) fn committing(&self, keys: &[Key]) -> Vec<(ShardId, Arc<SharedCall>)> {
-        let table = self.0.lock();
-        let all = keys
-            .is_empty()
-            .then(|| table.by_key.values())
-            .into_iter()
-            .flatten();
-        let known = all.chain(keys.iter().filter_map(|key| table.by_key.get(key)));
-        let calls = known.flat_map(|known| {
-            let committing = known
-                .calls
-                .iter()
-                .filter(|call| call.progress().is_committing);
-            committing.map(|call| (known.shard, call.clone()))
-        });
-        let mut calls = Vec::from_iter(calls);
-        calls.sort_unstable_by_key(|(_, call)| call.number);
-        calls
     }
 
     pub(super) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
@@ -217,16 +187,15 @@ impl ProxyState {
         {
             return Admission::Joined(latest.clone());
         }
-        if table.count >= CALLS_MAX {
-            return Admission::Full;
-        }
-        table.count += 1;
         table.last_number += 1;
         let number = table.last_number;
         // A request's key is a slice of the whole message, which the call must not keep alive.
         let key = own_key(key).unwrap_or_else(|| key.clone());
         let known = table.by_key.entry(key.clone());
-        let known = known.or_insert_with(|| KeyCalls::new(shard));
+        let known = known.or_insert_with(|| KeyCalls {
+            shard,
+            calls: Vec::new(),
+        });
         known.cancel_abandoned();
         let mut unsettled = (known.calls.iter().rev())
             .filter(|other| other.is_shared && !other.settled.is_cancelled());
@@ -238,38 +207,22 @@ impl ProxyState {
             is_shared: shared_after.is_some(),
             is_first: predecessor.is_none(),
             is_awaited: AtomicBool::new(false),
-            position: AtomicU64::new(u64::MAX),
-            older_fills: Mutex::default(),
             progress: watch::Sender::default(),
             settled: CancellationToken::new(),
             cancelled: CancellationToken::new(),
         });
-        let claim = CallClaim {
+        let listed = ListedCall {
             state: self.clone(),
             predecessor: predecessor.map(|other| other.settled.clone()),
             key,
             call: call.clone(),
-            fills: known.fills.clone(),
         };
         known.calls.push(call);
-        Admission::Started(claim)
+        Admission::Started(listed)
     }
 }
 
 impl KeyCalls {
-    fn new(shard: ShardId) -> Self {
-        let fills = KeyFills {
-            started: AtomicU64::new(0),
-            newest: Mutex::new(0),
-            committing: Semaphore::new(1),
-        };
-        Self {
-            shard,
-            calls: Vec::new(),
-            fills: Arc::new(fills),
-        }
-    }
-
     fn latest_shared(&self) -> Option<&Arc<SharedCall>> {
         self.calls.iter().rev().find(|call| call.is_shared)
     }
@@ -288,38 +241,33 @@ impl KeyCalls {
     }
 }
 
-impl CallClaim {
-    /// Returns the position of the call, which starts now.
-    pub(super) fn take_position(&self) -> u64 {
-        let position = self.fills.started.fetch_add(1, Ordering::Relaxed) + 1;
-        self.call.position.store(position, Ordering::Relaxed);
-        position
+impl Progress {
+    pub(super) fn stage(&self) -> CallStage {
+        match &self.outcome {
+            Some(Outcome::Response(received)) => match received.audience() {
+                Audience::Within(reusable_for) => CallStage::Responded { reusable_for },
+                Audience::OwnReader => CallStage::Closed,
+            },
+            Some(_) => CallStage::Closed,
+            None if self.is_silent && self.arriving.is_none() && !self.is_committing => {
+                CallStage::Silent
+            }
+            None if self.start.is_some() => CallStage::Running,
+            None => CallStage::Queued,
+        }
     }
 
-    /// Tells the key's later calls at which revision this one was committed.
-    pub(super) fn record_commit(&self, revision: Revision) {
-        let position = |call: &SharedCall| call.position.load(Ordering::Relaxed);
-        let table = self.state.calls.0.lock();
-        let calls = table.by_key.get(&self.key).map(|known| &known.calls);
-        for call in calls.into_iter().flatten() {
-            if position(call) > position(&self.call) {
-                call.older_fills.lock().push(revision);
-            }
-        }
+    /// Returns since when the origin has had this call's request, or that of the call which it waits for.
+    pub(super) fn sent_at(&self) -> Option<Duration> {
+        self.awaits_call_since.or(self.start.map(|start| start.at))
     }
 }
 
-impl KeyFills {
-    /// Returns whether a later call has a response to commit.
-    pub(super) fn is_superseded(&self, position: u64) -> bool {
-        *self.newest.lock() > position
-    }
-
-    /// Records that a call has a response to commit. Runs `act` unless a later call has one, and before any does.
-    pub(super) fn as_newest<T>(&self, position: u64, act: impl FnOnce() -> T) -> Option<T> {
-        let mut newest = self.newest.lock();
-        *newest = position.max(*newest);
-        (*newest == position).then(act)
+impl Received {
+    pub(super) fn audience(&self) -> Audience {
+        self.sharing
+            .as_ref()
+            .map_or(Audience::OwnReader, |sharing| sharing.audience)
     }
 }
 
@@ -350,10 +298,6 @@ impl SharedCall {
         self.progress.borrow().start
     }
 
-    pub(super) fn older_fills(&self) -> Vec<Revision> {
-        self.older_fills.lock().clone()
-    }
-
     pub(super) fn publish(&self, change: impl FnOnce(&mut Progress)) {
         self.progress.send_modify(change);
     }
@@ -364,10 +308,9 @@ impl SharedCall {
     }
 }
 
-impl Drop for CallClaim {
+impl Drop for ListedCall {
     fn drop(&mut self) {
         let mut table = self.state.calls.0.lock();
-        table.count -= 1;
         if let Some(known) = table.by_key.get_mut(&self.key) {
             known.calls.retain(|call| call.number != self.call.number);
             if known.calls.is_empty() {
@@ -377,7 +320,7 @@ impl Drop for CallClaim {
         drop(table);
         self.call.settled.cancel();
         self.call.publish(|progress| {
-            progress.outcome.get_or_insert(Outcome::Skipped);
+            progress.outcome.get_or_insert(Outcome::Cancelled);
             progress
                 .report
                 .get_or_insert(FetchOutcome::NotLeading.into());

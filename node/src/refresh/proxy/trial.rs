@@ -3,7 +3,7 @@
 use http::header::LOCATION;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{call::Purpose, exchange::Exchange, fill::Call, plan::KeyRules};
+use super::{call::Purpose, entry::KeyRules, exchange::Exchange, fill::Call};
 use crate::{
     policy::OriginHeaders,
     refresh::is_outage_status,
@@ -25,7 +25,7 @@ impl Call<'_> {
         // A response to HEAD has no body that would show a change.
         if !policy.ttl.is_zero()
             || !matches!(self.purpose, Purpose::Read { .. })
-            || self.claim.call.request.is_head
+            || self.listed.call.request.is_head
             || is_outage_status(status.into())
         {
             return;
@@ -43,22 +43,22 @@ impl Call<'_> {
             .headers
             .get(LOCATION)
             .map_or(&[][..], |value| value.as_bytes());
-        let key = &self.claim.key;
+        let key = &self.listed.key;
         let call = UnreusedCall {
             key,
             url: key::url_of_variant(key).unwrap_or(key),
             content: xxh3_64_with_seed(&response.body, xxh3_64_with_seed(location, status.into())),
-            readers: self.claim.call.readers().max(1) as u64,
+            readers: self.listed.call.readers().max(1) as u64,
             is_storable,
             is_needed: self
                 .stored
                 .as_ref()
-                .is_none_or(|stored| stored.view.is_invalidated()),
+                .is_none_or(|stored| stored.entry.view.is_invalidated()),
         };
         let mut proxies = all.policy_set().node.proxies.iter();
         let position = proxies.position(|other| other.name == proxy.name);
         if let Some(reads) = position.and_then(|position| all.proxy_reads(position)) {
-            reads.try_lifetimes(&call, self.began);
+            reads.try_lifetimes(&call, self.start.at);
         }
     }
 }

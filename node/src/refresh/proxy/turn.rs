@@ -5,9 +5,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use holdfast_proto::peer::claim::Turn as TurnKind;
 use holdfast_raft::task;
 
-use super::{Fault, OriginCalls, plan::KeyRules};
+use super::{Fault, OriginCalls, entry::KeyRules};
 use crate::refresh::{
     BRIEF_WAIT, FetchCause, FetchQueue, Flights,
     fetch::{
@@ -30,6 +31,15 @@ struct QueuedTurn {
     turn: Turn,
     cause: FetchCause,
     ticket: Ticket,
+}
+
+/// Returns the cause by which a claim queues for its turn, unless only configured limits hold it back.
+pub(super) fn cause_of(kind: TurnKind) -> Option<FetchCause> {
+    match kind {
+        TurnKind::Unspecified | TurnKind::Unqueued => None,
+        TurnKind::Revalidation => Some(FetchCause::Requested),
+        TurnKind::Miss => Some(FetchCause::Miss),
+    }
 }
 
 impl OriginCalls {
@@ -165,6 +175,11 @@ impl Turn {
             self.queue.first_call_made();
         }
         slot.has_called
+    }
+
+    /// Returns whether other calls are waiting for a turn.
+    pub(super) fn is_contended(&self) -> bool {
+        self.queue.has_tickets()
     }
 
     /// Gives the slot back. Unlike the end of the turn, this does not show that the queue is moving.

@@ -3,34 +3,42 @@
 //! A read joins a call only if the response is likely to serve it. A read that may not have the response
 //! after all makes its own call.
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, Revision, v1::FailureClass};
-use holdfast_raft::{Replica, View};
+use holdfast_proto::{Key, Revision};
+use holdfast_raft::{EntryChange, Replica, View};
 use http::header::CONTENT_LENGTH;
 use tokio::sync::watch;
 
 use super::{
-    Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply,
+    Disposition, EntryRef, Fault, OriginCalls, ProxyRead, Relayed, Reply, StoredUse,
     call::{CallOrder, Purpose},
-    plan::{KeyRules, Stored, WaitTerms},
+    decide::{
+        plan::{self, Plan, WaitTerms},
+        route::Prospect,
+        share::{self, Audience, FailedReader, Share},
+        store::{self, FillOrder, FillTimes},
+    },
+    entry::{KeyEntry, KeyRules, KeyShard, Stored},
     table::{Admission, Moment, Outcome, Progress, Received, SharedCall},
 };
 use crate::{
-    refresh::{BRIEF_WAIT, breaker::outage::Observation},
+    refresh::breaker::outage::Observation,
     upstream::http::reverse::{ProxyRequest, fields},
 };
 
 /// A read waits for at most so many calls. The last one is its own, whatever is stored by then.
 const ROUNDS_MAX: usize = 4;
 
-/// One read on the node that calls the origin.
+/// One read that memory cannot answer by itself.
 struct Waiter<'a> {
     calls: &'a OriginCalls,
     read: &'a ProxyRead,
-    replica: &'a Arc<Replica>,
+    shard: &'a KeyShard,
     rules: KeyRules<'a>,
     arrival: Moment,
+    /// The key's entry, as the read has last seen it.
+    entry: Option<KeyEntry>,
 }
 
 /// A reader's place at a call.
@@ -43,100 +51,164 @@ struct Seat {
     is_early: bool,
 }
 
-/// What a read does after a call that it cannot use.
-enum Retry {
-    Shared,
-    Alone,
+/// How a read's wait for one call ends.
+enum Waited {
+    Reply(Reply),
+    /// See [`Share::LookAgain`].
+    LookAgain,
+    /// See [`Share::CallAlone`].
+    CallAlone,
+    /// See [`Outcome::Needless`].
+    Needless {
+        found: Option<Box<KeyEntry>>,
+        has_waited: bool,
+    },
 }
 
 impl OriginCalls {
-    /// Answers a read from this replica, or by a call from this node.
-    pub(super) async fn read_here(&self, read: &ProxyRead, replica: &Arc<Replica>) -> Reply {
+    /// Answers a read from its key's entry, or by a call from this node.
+    pub(crate) async fn forward(&self, read: &ProxyRead) -> Reply {
         let rules = self.node().rules.load_full();
-        let Some(rules) = KeyRules::of(&rules, &read.key) else {
+        let shard = KeyShard::of(self.node(), &read.key);
+        let Some((shard, rules)) = shard.zip(KeyRules::of(&rules, &read.key)) else {
             return Reply::Unavailable;
         };
-        let waiter = Waiter {
+        let queue = self.flights.queues.get(&rules.policy.upstream);
+        let Some(_reader) = queue.reader_permit() else {
+            queue.metrics.flight_refused();
+            return Fault::OVERLOADED.into();
+        };
+        let mut waiter = Waiter {
             calls: self,
             read,
-            replica,
+            shard: &shard,
             rules,
-            arrival: self.moment(replica),
+            arrival: self.moment(&shard),
+            entry: None,
         };
-        let mut reply = Box::pin(waiter.run()).await;
-        if let Reply::Failed { entry, .. } = &mut reply
-            && !matches!(entry, Some(EntryRef::Logged(_)))
-        {
-            *entry = waiter.latest_entry().await;
+        match Box::pin(waiter.run()).await {
+            Reply::Failed { fault, relayed, .. }
+                if !fault.is_rejection() && read.fallback != StoredUse::AtOnce =>
+            {
+                let found = self.find_fallback(&read.key, &shard, waiter.entry.as_ref(), fault);
+                let found = Box::pin(found).await;
+                found.map_or_else(Reply::from, |entry| Reply::Failed {
+                    fault,
+                    relayed,
+                    entry,
+                })
+            }
+            reply => reply,
         }
-        Box::pin(self.enforce_denial(read, replica, &rules, &mut reply)).await;
-        reply
     }
 
-    pub(super) fn moment(&self, replica: &Replica) -> Moment {
+    /// Returns the present moment. A node knows neither the time nor the revision of a shard that it does not hold.
+    pub(super) fn moment(&self, shard: &KeyShard) -> Moment {
         Moment {
             at: self.node().clock.monotonic(),
-            revision: replica.applied().revision,
+            log_time: shard.held().map_or(0, |replica| replica.now()),
+            revision: shard.held().map_or(0, |replica| replica.applied().revision),
         }
     }
 }
 
 impl Waiter<'_> {
-    async fn run(&self) -> Reply {
+    async fn run(&mut self) -> Reply {
         let Self {
             calls,
             read,
-            replica,
+            shard,
             rules,
             ..
-        } = self;
+        } = *self;
         let mut may_share = !read.is_alone;
         let mut timed_from = self.arrival.at;
         let mut had_entry = false;
+        let mut is_fetched = false;
         for rounds_left in (0..ROUNDS_MAX).rev() {
-            let stored = calls
-                .stored_for(&read.key, &read.request, replica, rules)
-                .await;
-            let mut terms = match calls.plan(read, replica, rules, stored.as_ref()) {
-                ControlFlow::Break(reply) => return reply,
-                ControlFlow::Continue(terms) => terms,
+            if let Some(replica) = shard.held() {
+                self.entry = calls.entry(&read.key, replica, &rules).await;
+            }
+            let stored = self
+                .entry
+                .clone()
+                .map(|entry| entry.open_for(&read.key, &read.request, &rules));
+            let response = stored.as_ref().and_then(Stored::live);
+            if let Some(selection) =
+                response.and_then(|response| response.other_selection(&read.request))
+                && calls.state().calls.running_for(read).is_none()
+            {
+                return Reply::OtherVariant(selection);
+            }
+            let entry = self.entry.as_ref().filter(|_| response.is_some());
+            let now = self
+                .entry
+                .as_ref()
+                .map_or_else(|| shard.replica.now(), |entry| entry.read_at);
+            let live = entry.map(|entry| rules.live_entry(&read.key, &entry.view, now));
+            let evidence = |falls_back| {
+                calls.evidence(
+                    &read.key,
+                    &read.request,
+                    falls_back,
+                    &shard.replica,
+                    &rules,
+                    stored.as_ref(),
+                )
             };
-            let live = stored.as_ref().filter(|stored| stored.live().is_some());
-            let entry = live.map(Stored::entry);
-            had_entry |= entry.is_some();
-            let is_last = rounds_left == 0;
-            may_share &= !is_last && !calls.is_unshared(rules, &read.key, stored.as_ref());
+            let mut terms = match plan::plan(
+                &read.demand(),
+                live.as_ref(),
+                &rules.wait_limits(),
+                evidence,
+                now,
+            ) {
+                Plan::Reuse => {
+                    return entry.map_or(Reply::Unavailable, |entry| Reply::Stored {
+                        entry: entry.reference(),
+                        is_fetched,
+                    });
+                }
+                Plan::Refuse(failure) => {
+                    return Reply::Failed {
+                        fault: Fault::of_refusal(&failure, now),
+                        relayed: calls.last_error(&read.key, &failure),
+                        entry: None,
+                    };
+                }
+                Plan::Wait(terms) => terms,
+            };
+            had_entry |= live.is_some();
+            may_share &= rounds_left > 0 && !calls.is_unshared(&rules, &read.key, stored.as_ref());
+            drop(stored);
             if self.would_queue_in_vain(&terms) {
                 terms.queue_patience = Some(Duration::ZERO);
                 // A call that no other reader can use would only take the turn of one that is awaited.
                 if !may_share {
-                    return Reply::Failed {
-                        fault: Fault::NOT_AWAITED,
-                        relayed: None,
-                        entry,
-                    };
+                    return Fault::NOT_AWAITED.into();
                 }
             }
-            let seat = self.take_seat(&terms, stored, may_share, is_last).await;
-            let waited = match seat {
-                Ok(seat) => self.wait(seat, terms, had_entry, timed_from).await,
-                Err(fault) => ControlFlow::Break(fault.into()),
+            let prospect = match live {
+                _ if read.is_alone => Prospect::Private,
+                _ if !may_share => Prospect::Unreusable,
+                Some(entry) if entry.is_unreusable() => Prospect::Unreusable,
+                _ => Prospect::Reusable,
             };
-            match waited {
-                ControlFlow::Break(Reply::Failed { fault, relayed, .. }) => {
-                    return Reply::Failed {
-                        fault,
-                        relayed,
-                        entry,
-                    };
+            let Some(seat) = self.take_seat(&terms, prospect, may_share).await else {
+                return Fault::NOT_AWAITED.into();
+            };
+            match self.wait(seat, terms, had_entry, timed_from).await {
+                Waited::Reply(reply) => return reply,
+                Waited::LookAgain => {}
+                Waited::Needless { found, has_waited } => {
+                    self.entry = found.map(|entry| *entry);
+                    is_fetched = has_waited;
                 }
-                ControlFlow::Break(reply) => return reply,
-                ControlFlow::Continue(Retry::Shared) => {}
-                ControlFlow::Continue(Retry::Alone) => {
-                    may_share = false;
-                    // Another reader's call must not use up the time that this one's has.
-                    timed_from = calls.node().clock.monotonic();
-                }
+                Waited::CallAlone => may_share = false,
+            }
+            // Another reader's call must not use up the time that this one's has.
+            if !may_share || is_fetched {
+                timed_from = calls.node().clock.monotonic();
             }
         }
         Reply::Unavailable
@@ -155,19 +227,15 @@ impl Waiter<'_> {
                 .is_congested(calls.node())
     }
 
-    /// Joins the key's latest call, or starts another.
+    /// Joins the key's latest call, or starts another. Returns `None` if the reader does not wait at all.
     async fn take_seat(
         &self,
         terms: &WaitTerms,
-        stored: Option<Stored>,
+        prospect: Prospect,
         may_share: bool,
-        is_last: bool,
-    ) -> Result<Seat, Fault> {
+    ) -> Option<Seat> {
         let Self {
-            calls,
-            read,
-            replica,
-            ..
+            calls, read, shard, ..
         } = *self;
         let table = &calls.state().calls;
         // A reader that does not wait only has to make sure that some call looks for a recovery.
@@ -177,106 +245,85 @@ impl Waiter<'_> {
                 .iter()
                 .any(|call| !call.settled.is_cancelled())
         {
-            return Err(Fault::NOT_AWAITED);
+            return None;
         }
         if let Some(own) = table.running_for(read) {
-            return Ok(self.seat_at(own, true));
+            return Some(self.seat_at(own, true));
         }
         let latest = may_share.then(|| table.latest_shared(&read.key)).flatten();
         if let Some(latest) = &latest {
             let seat = self.seat_at(latest.clone(), false);
-            if self.is_worth_joining(&seat, terms, stored.as_ref()).await {
-                return Ok(seat);
+            if self.is_worth_joining(&seat, terms).await {
+                return Some(seat);
             }
         }
         let shared_after = may_share.then(|| latest.map_or(0, |call| call.number));
         let proxies = &calls.flights.proxies;
-        match proxies.admit(
-            &read.key,
-            replica.shard(),
-            &read.request,
-            read.id,
-            shared_after,
-        ) {
-            Admission::Joined(call) => Ok(self.seat_at(call, false)),
-            Admission::Full => Err(Fault::OVERLOADED),
-            Admission::Started(claim) => {
-                let seat = self.seat_at(claim.call.clone(), true);
-                let planned = stored.as_ref().map(Stored::stamp);
-                let purpose = Purpose::Read {
-                    is_alone: read.is_alone,
-                    is_forced: read.tolerance() != Duration::MAX,
-                    needs_whole: terms.falls_back || read.widens_range(),
-                    falls_back: terms.falls_back,
-                    planned: (!is_last).then_some(planned),
-                };
-                calls.start(CallOrder {
-                    claim,
-                    replica: replica.clone(),
-                    purpose,
-                    turn: None,
-                });
-                Ok(seat)
-            }
-        }
+        let listed = match proxies.admit(&read.key, shard.id, &read.request, read.id, shared_after)
+        {
+            Admission::Joined(call) => return Some(self.seat_at(call, false)),
+            Admission::Started(listed) => listed,
+        };
+        let seat = self.seat_at(listed.call.clone(), true);
+        calls.start(CallOrder {
+            listed,
+            shard: shard.clone(),
+            purpose: Purpose::Read {
+                prospect,
+                is_forced: read.demand().tolerance() != Duration::MAX,
+                needs_whole: terms.falls_back || read.widens_range(),
+                falls_back: terms.falls_back,
+            },
+            planned: self.entry.clone(),
+            turn: None,
+        });
+        Some(seat)
     }
 
     fn seat_at(&self, call: Arc<SharedCall>, is_own: bool) -> Seat {
-        if !is_own {
-            self.calls
-                .flights
-                .queues
-                .get(&self.rules.policy.upstream)
-                .metrics
-                .flight_joined();
-        }
+        let progress = call.subscribe();
+        let is_early = {
+            let progress = progress.borrow();
+            if self.shard.is_held {
+                progress
+                    .start
+                    .is_none_or(|start| start.at > self.arrival.at)
+            } else {
+                // Only the leader's reply to a later claim is sure to reflect the reader's writes.
+                !progress.is_claiming
+            }
+        };
         Seat {
-            progress: call.subscribe(),
-            is_early: call.start().is_none_or(|start| start.at > self.arrival.at),
-            is_own,
             call,
+            progress,
+            is_own,
+            is_early,
         }
     }
 
-    async fn is_worth_joining(
-        &self,
-        seat: &Seat,
-        terms: &WaitTerms,
-        stored: Option<&Stored>,
-    ) -> bool {
-        let progress = seat.call.progress().clone();
-        let Some(start) = progress.start else {
-            return progress.outcome.is_none();
-        };
-        let is_usable = match &progress.outcome {
-            // A reader that this call has just turned down would otherwise spend its rounds on it.
-            Some(Outcome::Response(received)) => received.sharing.as_ref().is_some_and(|sharing| {
-                !sharing.is_exclusive && self.is_recent(seat, sharing.reusable_for)
-            }),
-            Some(Outcome::Failed(..) | Outcome::Skipped) => false,
-            // The origin may have hung, and recovered since.
-            None => !progress.is_silent || progress.arriving.is_some() || progress.is_committing,
-        };
-        let tags = stored
-            .map(|stored| stored.view.tags().to_vec())
-            .unwrap_or_default();
-        is_usable
-            && self.is_recent(seat, terms.tolerance)
-            && is_unchanged(
-                &seat.call,
-                self.replica,
-                &self.read.key,
-                &tags,
-                start.revision,
-                self.arrival,
-            )
-            .await
+    async fn is_worth_joining(&self, seat: &Seat, terms: &WaitTerms) -> bool {
+        let stage = seat.call.progress().stage();
+        let tags = self.entry.as_ref().map(|entry| entry.view.tags().to_vec());
+        share::joins(stage, self.lead_of(seat), terms.tolerance)
+            && self.is_current(seat, &tags.unwrap_or_default(), 0).await
     }
 
-    /// Returns whether the call began after the read, or at most `tolerance` before it.
-    fn is_recent(&self, seat: &Seat, tolerance: Duration) -> bool {
-        let is_within = |start: Moment| self.arrival.at.saturating_sub(start.at) < tolerance;
-        seat.is_early || seat.call.start().is_some_and(is_within)
+    /// Returns how long before the read the call began, unless the read came first.
+    fn lead_of(&self, seat: &Seat) -> Option<Duration> {
+        let start = seat.call.start().filter(|_| !seat.is_early)?;
+        Some(self.arrival.at.saturating_sub(start.at))
+    }
+
+    /// Returns whether the call reflects all changes before the read. It does those up to `revision`.
+    async fn is_current(&self, seat: &Seat, tags: &[String], revision: Revision) -> bool {
+        let Some((replica, start)) = self.shard.held().zip(seat.call.start()) else {
+            return seat.is_early;
+        };
+        let start = Moment {
+            revision: start.revision.max(revision),
+            ..start
+        };
+        is_unchanged(replica, &self.read.key, tags, start, self.arrival).await
     }
 
     /// `has_entry` means that the stored response, if the read falls back on one, is or was the key's own.
@@ -287,11 +334,19 @@ impl Waiter<'_> {
         mut terms: WaitTerms,
         has_entry: bool,
         timed_from: Duration,
-    ) -> ControlFlow<Reply, Retry> {
-        // Accounts share a key if the reader's node has other settings.
+    ) -> Waited {
+        // Accounts share a key if a reload has changed the settings.
         let account = |request: &ProxyRequest| self.rules.proxy.account(&request.headers);
-        if !seat.is_own && account(&seat.call.request) != account(&self.read.request) {
-            return ControlFlow::Continue(Retry::Alone);
+        if !seat.is_own {
+            if account(&seat.call.request) != account(&self.read.request) {
+                return Waited::CallAlone;
+            }
+            self.calls
+                .flights
+                .queues
+                .get(&self.rules.policy.upstream)
+                .metrics
+                .flight_joined();
         }
         let clock = &self.calls.node().clock;
         let seated_at = clock.monotonic();
@@ -302,38 +357,39 @@ impl Waiter<'_> {
                 (Some(Outcome::Failed(fault, received)), _) => {
                     return self.take_failure(&seat, *fault, received.as_deref(), &terms);
                 }
-                (Some(Outcome::Skipped), _) => return ControlFlow::Continue(Retry::Shared),
+                (Some(Outcome::Needless { found, has_waited }), _)
+                    if seat.is_own || seat.is_early =>
+                {
+                    return Waited::Needless {
+                        found: found.clone(),
+                        has_waited: *has_waited,
+                    };
+                }
+                (Some(Outcome::Unavailable), _) => return Waited::Reply(Reply::Unavailable),
+                (Some(_), _) => return Waited::LookAgain,
                 // Only the whole body can show that the response repeats the stored one.
                 (None, Some(received))
                     if terms.falls_back
-                        && received
-                            .sharing
-                            .as_ref()
-                            .is_some_and(|sharing| sharing.is_exclusive) => {}
+                        && received.sharing.is_some()
+                        && received.audience() == Audience::OwnReader => {}
                 (None, Some(received)) if !progress.is_committing => {
                     let taken = self.take(&seat, received).await;
                     // Without a length, the body may outgrow the buffer, and then reaches only one reader.
                     let can_stream = !terms.falls_back
                         && !self.read.widens_range()
                         && (seat.is_own || received.response.headers.contains_key(CONTENT_LENGTH));
-                    if can_stream || !matches!(taken, ControlFlow::Break(Reply::Response { .. })) {
+                    if can_stream || !matches!(taken, Waited::Reply(Reply::Response { .. })) {
                         return taken;
                     }
                 }
                 (None, _) => {}
             }
             // A call that waits for its turn gives up after the same time, and knows what has kept it.
-            let is_queued = seat.is_own && seat.call.is_first && progress.start.is_none();
+            let is_queued = seat.is_own && seat.call.is_first && progress.sent_at().is_none();
             let explicit = self.rules.explicit.hard_timeout && !is_queued;
             let limit = explicit.then(|| timed_from + self.rules.policy.hard_timeout);
-            let leaves_at = match progress.start {
-                None => terms.queue_patience.map(|wait| self.arrival.at + wait),
-                // In a hang, the queue is slow because the origin is.
-                Some(_) if terms.is_shortened() => {
-                    terms.patience.map(|wait| self.arrival.at + wait)
-                }
-                Some(start) => terms.patience.map(|wait| start.at.max(seated_at) + wait),
-            };
+            let since = progress.sent_at().map(|sent_at| sent_at.max(seated_at));
+            let leaves_at = terms.leaves_at(self.arrival.at, since);
             let until = limit.into_iter().chain(leaves_at).min();
             let changed = seat.progress.changed();
             let Some(until) = until.filter(|_| !progress.is_committing) else {
@@ -351,7 +407,7 @@ impl Waiter<'_> {
                 return self.take(&seat, received).await;
             }
             if Some(until) == limit || !has_entry || self.is_still_stored().await {
-                return ControlFlow::Break(self.give_up(&progress, &terms, seated_at).into());
+                return Waited::Reply(self.give_up(since, &terms).into());
             }
             terms.falls_back = false;
             terms.patience = None;
@@ -361,28 +417,36 @@ impl Waiter<'_> {
 
     async fn is_still_stored(&self) -> bool {
         let ProxyRead { key, request, .. } = self.read;
-        let stored = self
-            .calls
-            .stored_for(key, request, self.replica, &self.rules);
-        stored.await.is_some_and(|stored| stored.live().is_some())
+        let Some(replica) = self.shard.held() else {
+            return true;
+        };
+        let entry = self.calls.entry(key, replica, &self.rules).await;
+        entry.is_some_and(|entry| entry.open_for(key, request, &self.rules).live().is_some())
     }
 
-    /// Returns why a read leaves a call that goes on, and records the wait.
-    fn give_up(&self, progress: &Progress, terms: &WaitTerms, seated_at: Duration) -> Fault {
-        let Some(start) = progress.start else {
+    /// Returns why a read leaves a call that goes on, and records its wait for the origin `since` then.
+    fn give_up(&self, since: Option<Duration>, terms: &WaitTerms) -> Fault {
+        let Some(since) = since else {
             return terms
                 .patience
                 .map_or(Fault::OVERLOADED, |_| Fault::NOT_AWAITED);
         };
         // A key that is always slow says nothing about the requests like it.
-        let is_expected = terms.falls_back && self.calls.state().slow.get(&self.read.key).is_some();
+        let key = &self.read.key;
+        let live = self
+            .entry
+            .as_ref()
+            .map(|entry| self.rules.live_entry(key, &entry.view, entry.read_at));
+        let timeout = self.rules.http.fetch_timeout();
+        let is_expected =
+            terms.falls_back && self.calls.state().was_slow(key, live.as_ref(), timeout);
         if terms.patience == Some(Duration::ZERO) || is_expected {
             return Fault::NOT_AWAITED;
         }
         // A read without a stored response may be a long poll.
         if terms.falls_back {
             let now = self.calls.node().clock.monotonic();
-            let waited = Observation::Unanswered(now.saturating_sub(start.at.max(seated_at)));
+            let waited = Observation::Unanswered(now.saturating_sub(since));
             let breakers = &self.calls.flights.breakers;
             breakers.observe(
                 &self.read.key,
@@ -394,36 +458,29 @@ impl Waiter<'_> {
         Fault::TIMED_OUT
     }
 
-    async fn take(&self, seat: &Seat, received: &Received) -> ControlFlow<Reply, Retry> {
-        let Self { read, replica, .. } = *self;
+    async fn take(&self, seat: &Seat, received: &Received) -> Waited {
+        let read = self.read;
         if !seat.is_own {
             let is_kept = received.sharing.is_some() || received.disposition == Disposition::Copied;
             if is_kept && let Some(selection) = received.response.other_selection(&read.request) {
-                return ControlFlow::Break(Reply::OtherVariant(selection));
+                return Waited::Reply(Reply::OtherVariant(selection));
             }
-            let Some(sharing) = received
+            let tags = fields::tags(&received.response.headers);
+            let revision = received
                 .sharing
                 .as_ref()
-                .filter(|sharing| !sharing.is_exclusive)
-            else {
-                return ControlFlow::Continue(Retry::Alone);
-            };
-            let tags = fields::tags(&received.response.headers);
-            let is_usable = self.is_recent(seat, sharing.reusable_for.min(read.tolerance()))
-                && is_unchanged(
-                    &seat.call,
-                    replica,
-                    &read.key,
-                    &tags,
-                    sharing.revision,
-                    self.arrival,
-                )
-                .await;
-            if !is_usable {
-                return ControlFlow::Continue(Retry::Shared);
+                .map_or(0, |sharing| sharing.revision);
+            match share::response(
+                received.audience(),
+                self.lead_of(seat),
+                read.demand().tolerance(),
+            ) {
+                Share::CallAlone => return Waited::CallAlone,
+                Share::Take if self.is_current(seat, &tags, revision).await => {}
+                Share::Take | Share::LookAgain => return Waited::LookAgain,
             }
         }
-        ControlFlow::Break(match received.pending.clone() {
+        Waited::Reply(match received.pending.clone() {
             Some(fill) => Reply::Stored {
                 entry: EntryRef::Pending(fill),
                 is_fetched: true,
@@ -441,55 +498,26 @@ impl Waiter<'_> {
         fault: Fault,
         received: Option<&Received>,
         terms: &WaitTerms,
-    ) -> ControlFlow<Reply, Retry> {
+    ) -> Waited {
         let request = &self.read.request;
-        let is_alike = || {
-            self.rules
-                .fail_alike(&seat.call.request, request, fault.status)
+        let reader = || FailedReader {
+            is_early: seat.is_early,
+            falls_back: terms.falls_back,
+            is_alike: self
+                .rules
+                .fail_alike(&seat.call.request, request, fault.status),
+            may_have_response: received
+                .map(|received| received.sharing.is_some() && received.response.matches(request)),
+            has_fetch_timeout: self.rules.proxy.limits.fetch_timeout.is_some(),
         };
-        let is_shared = || match (received, fault.class) {
-            (Some(received), _) => {
-                received.sharing.is_some() && received.response.matches(request) && is_alike()
-            }
-            (None, FailureClass::Overloaded | FailureClass::Unspecified) => true,
-            // The refusal may only be for a reader with a stored response.
-            _ if !fault.is_called => false,
-            (None, FailureClass::Incomplete) => is_alike(),
-            // The call has had less time since this reader arrived than its own would get.
-            (None, FailureClass::Timeout) => {
-                seat.is_early || self.rules.proxy.limits.fetch_timeout.is_some()
-            }
-            // The origin may have come back since the attempt began.
-            (None, FailureClass::Connect) => seat.is_early || terms.falls_back,
-            (None, _) => true,
-        };
-        if !seat.is_own && !is_shared() {
-            return ControlFlow::Continue(Retry::Alone);
+        if !seat.is_own && share::failure(fault, reader()) != Share::Take {
+            return Waited::CallAlone;
         }
-        ControlFlow::Break(Reply::Failed {
+        Waited::Reply(Reply::Failed {
             fault,
             relayed: received.map(|received| received.relayed(seat.is_own)),
             entry: None,
         })
-    }
-
-    /// Returns the entry that can serve a read that has failed. Waits briefly for a commit that may bring one.
-    async fn latest_entry(&self) -> Option<EntryRef> {
-        let Self {
-            calls,
-            read,
-            replica,
-            rules,
-            ..
-        } = self;
-        if let Some(fill) = calls.flights.failover.pending(replica, &read.key) {
-            return Some(EntryRef::Pending(fill));
-        }
-        let deadline = replica.deadline(rules.policy.soft_timeout.max(BRIEF_WAIT));
-        let _ = deadline.limit(calls.flush_key(&read.key)).await;
-        Some(EntryRef::Logged(
-            replica.peek(&read.key).await.ok()??.changed(),
-        ))
     }
 }
 
@@ -499,28 +527,30 @@ impl Received {
             response: self.response.clone(),
             stream: self.body.clone().map(|body| body.stream(is_own)),
             is_complete: self.body.is_none(),
-            is_from_leader: false,
             disposition: self.disposition,
             age_ms: self.age_ms,
-            pending: None,
         }
     }
 }
 
-/// Returns whether a key has had no change between `since` and a reader's arrival, except the fills that
-/// are older than `call`.
+/// Returns whether a key has had no change between a call's start and a reader's arrival, except the fills of
+/// earlier calls.
 pub(super) async fn is_unchanged(
-    call: &SharedCall,
     replica: &Replica,
     key: &Key,
     tags: &[String],
-    since: Revision,
+    start: Moment,
     arrival: Moment,
 ) -> bool {
-    if arrival.revision <= since || !replica.changed_since(key, tags, since).await {
+    if arrival.revision <= start.revision || !replica.changed_since(key, tags, start.revision).await
+    {
         return true;
     }
-    let older_fills = call.older_fills();
-    let is_older = |fill: &View| older_fills.contains(&fill.changed());
-    replica.unchanged_except_until(key, tags, since, is_older) >= arrival.revision
+    let times = FillTimes {
+        started_at: start.log_time,
+        fetched_at: start.log_time,
+    };
+    let is_earlier =
+        |fill: &View| store::order(times, [EntryChange::fetch_of(fill)]) < FillOrder::Superseded;
+    replica.unchanged_except_until(key, tags, start.revision, is_earlier) >= arrival.revision
 }

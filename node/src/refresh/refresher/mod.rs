@@ -35,6 +35,7 @@ use crate::{
         Policy,
         rules::{CurrentRules, Rules},
     },
+    request::Operations,
     telemetry::{metrics::Metrics, trace::Trace},
 };
 
@@ -66,17 +67,19 @@ impl Refresher {
         replicas: Arc<Replicas>,
         rules: CurrentRules,
         metrics: Arc<Metrics>,
+        operations: Arc<Operations>,
         clock: Clock,
     ) -> Arc<Self> {
         replicas.set_policy_hash(rules.load().hash());
         let times = Arc::new(AccessTimes::new(replicas.memory_budget().read_tracking));
-        let proxies = Arc::new(ProxyState::new(&clock, replicas.memory_budget().responses));
+        let proxies = Arc::new(ProxyState::new(&clock, replicas.memory_budget().limit));
         let evictor = Evictor::new(&replicas, &rules, &times, &metrics, &clock);
         let node = Arc::new(NodeContext {
             tasks: Tasks::new(metrics.clone()),
             replicas,
             rules,
             metrics,
+            operations,
             clock,
             reloaded: watch::Sender::new(()),
             reconfigured: watch::Sender::new(()),

@@ -4,6 +4,7 @@
 //! Recording waits at most for another thread's update. Each node has its own registry, because
 //! many nodes share a test process.
 
+mod budgets;
 mod counter;
 mod durations;
 mod eviction;
@@ -32,11 +33,12 @@ use prometheus_client::{
 };
 
 use self::{
-    counter::FrequentCounter, durations::DurationHistogram, eviction::EvictionFamilies,
-    failover::FailoverFamilies, placement::PlacementFamilies, proxy::ProxyFamilies,
-    unstorable::UnstorableResults, upstream::UpstreamFamilies, usage::UsageHistories,
+    budgets::ExhaustedBudgets, counter::FrequentCounter, durations::DurationHistogram,
+    eviction::EvictionFamilies, failover::FailoverFamilies, placement::PlacementFamilies,
+    proxy::ProxyFamilies, unstorable::UnstorableResults, upstream::UpstreamFamilies,
+    usage::UsageHistories,
 };
-pub(crate) use self::{tallies::Tally, upstream::UpstreamMetrics};
+pub(crate) use self::{budgets::ProxyBudget, tallies::Tally, upstream::UpstreamMetrics};
 use super::methods::Method;
 use crate::error::Code;
 
@@ -134,6 +136,7 @@ pub struct Metrics {
     commits: Family<OutcomeLabel, Counter>,
     leases: Family<OutcomeLabel, Counter>,
     unstorable: UnstorableResults,
+    budgets: ExhaustedBudgets,
     evictions: EvictionFamilies,
     failover: FailoverFamilies,
     placement: PlacementFamilies,
@@ -235,6 +238,7 @@ impl Metrics {
                 "Leases by outcome; held means that a reader found the lease already taken",
             ),
             unstorable: UnstorableResults::register(&mut add),
+            budgets: ExhaustedBudgets::register(&mut add),
             evictions: EvictionFamilies::register(&mut add),
             failover: FailoverFamilies::register(&mut add),
             placement: PlacementFamilies::register(&mut add),

@@ -37,7 +37,10 @@ causes! {
         "The origin sends s-maxage, must-revalidate, no-cache or a short stale-if-error.",
         "Set `fallback: public` on the proxy.";
     Status: "status", "fallback:public",
-        "The status is 404, 410 or a temporary redirect.",
+        "The status is 404, 410, a temporary redirect, or a 401 that asks for a credential.",
+        "Set `fallback: public` on the proxy.";
+    Tags: "tags", "fallback:public",
+        "The response has over 64 tags in Surrogate-Key and Cache-Tag, or one of over 256 bytes.",
         "Set `fallback: public` on the proxy.";
     NoStore: "no_store", "fallback:all",
         "The origin sends no-store.",
@@ -55,11 +58,14 @@ causes! {
         "The caller signs each request with its own key.",
         "Sign with the key in the upstream's `auth.aws`, or send no credential.";
     Post: "post", "graphql",
-        "The request is a POST to a GraphQL endpoint that the proxy does not list.",
+        "The request is a GraphQL query, at a path that the proxy does not list.",
         "Add its path to the proxy's `graphql`.";
     PostRead: "post_read", "post_reads",
-        "The request is a POST that looks like a read, at a path that the proxy does not list.",
+        "The same POST keeps getting the same response, at a path that the proxy does not list.",
         "Add its path to the proxy's `post_reads`, if no POST to it changes anything.";
+    Method: "method", "",
+        "The request is a read with a method that is never cached, such as PROPFIND or OPTIONS.",
+        "No setting helps. Use GET or POST if the origin offers that, or list the path in `bypass` to end this note.";
     Refused: "refused", "post_reads",
         "The proxy refused a POST with 405.",
         "If it changes nothing, add its path to the proxy's `post_reads` or `graphql`. Otherwise set `allow_writes: true`.";
@@ -79,7 +85,7 @@ causes! {
         "The same request keeps missing, each time with a new value in a header.",
         "Add `{}` to the proxy's `ignore_headers`, if callers with different values may share a response.";
     NewParameter: "new_parameter", "ignore_parameters",
-        "The same request keeps missing, each time with a new value in a query parameter.",
+        "The same request keeps missing, each time with a new value in a query parameter, and gets the same response.",
         "Add `{}` to the proxy's `ignore_parameters`, but only if the response is right without it: the origin no longer gets it.";
     BodyLinks: "body_links", "headers",
         "A sampled body has links to the origin. A client that follows them bypasses the proxy, and fails in an outage.",

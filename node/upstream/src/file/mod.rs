@@ -260,7 +260,7 @@ impl FileSource {
 impl Source for FileSource {
     fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         Box::pin(async move {
-            let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
+            let deadline = self.clock.deadline(self.spec.bounds.time_limit());
             // Leave time to read the file after waiting for its writer.
             let patience = self.clock.deadline(self.spec.bounds.fetch_timeout / 2);
             let fetched = deadline.limit(self.read(&params, &patience)).await;

@@ -240,11 +240,18 @@ impl Service<Request<Body>> for Connection {
     }
 }
 
+impl ConnectionLease<'_> {
+    /// Has later calls use another connection.
+    pub(super) fn retire(&self) {
+        let mut dialled = self.link.dialled.lock();
+        dialled.take_if(|dialled| dialled.at == self.dialled_at);
+    }
+}
+
 impl Drop for ConnectionLease<'_> {
     fn drop(&mut self) {
         if self.is_dead {
-            let mut dialled = self.link.dialled.lock();
-            dialled.take_if(|dialled| dialled.at == self.dialled_at);
+            self.retire();
         }
     }
 }

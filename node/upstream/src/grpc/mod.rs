@@ -16,10 +16,11 @@ mod transport_tests;
 use std::{
     error::Error as _,
     fmt,
+    future::pending,
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -51,9 +52,9 @@ use self::{
 use super::{
     Bounds, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,
     batches::{BatchKey, BatchSource, Batches},
+    calls::{Calls, retiring_connection},
     cause,
     http::USER_AGENT,
-    limits::CallSlots,
     secret::Secrets,
     template::{Refused, TextTemplate},
     tls::Tls,
@@ -114,7 +115,7 @@ struct Loader {
     config_hash: u64,
     link: LoaderLink,
     /// Limits concurrent calls, since one batch may split into several.
-    calls: CallSlots,
+    calls: Arc<Calls>,
     /// LoadBatch is skipped until this time, in ms on the monotonic clock.
     without_batches_until: AtomicU64,
     clock: Clock,
@@ -124,6 +125,9 @@ struct Loader {
 struct CallContext {
     headers: HeaderMap,
     deadline: Deadline,
+    /// A split batch returns the results that it has by this time, if any, so that they do not count as silent.
+    partial_deadline: Deadline,
+    has_result: AtomicBool,
 }
 
 /// Why a call returned no response.
@@ -208,7 +212,7 @@ impl Loader {
             link: LoaderLink::new(spec.url.0.clone(), tls, connect_timeout, clock.clone()),
             url: spec.url.clone(),
             bounds: spec.bounds,
-            calls: parts.call_slots(),
+            calls: parts.calls(spec.bounds),
             without_batches_until: AtomicU64::new(0),
             clock,
         })
@@ -241,7 +245,17 @@ impl Loader {
             async move { client.load(request).await }.boxed()
         });
         // Time out a hanging key early enough to return the other keys' results.
-        let loaded = context.deadline.limit(loaded).await;
+        let delays_others = async {
+            let _ = context.partial_deadline.limit(pending::<()>()).await;
+            if !context.has_result.load(Ordering::Relaxed) {
+                pending::<()>().await;
+            }
+        };
+        let loaded = tokio::select! {
+            biased;
+            loaded = context.deadline.limit(loaded) => loaded,
+            () = delays_others => return Err(FailureClass::Timeout.into()),
+        };
         match loaded.map_err(|_| FailureClass::Timeout)? {
             Ok(response) => message.parse_response(response),
             Err(error) => Err(error.into()),
@@ -290,15 +304,30 @@ impl Loader {
         }
     }
 
-    /// Makes one call. Repeats it if the loader never saw it (gRFC A6), or if a reused connection
-    /// closes without a response: loaders restart, and loading has no side effects.
+    /// Makes one call within `max_concurrent`.
     async fn call<Q: Clone, A>(
         &self,
         message: Q,
         context: &CallContext,
         method: Method<Q, A>,
     ) -> Result<A, CallError> {
-        let _call = self.calls.acquire().await;
+        let permit = self.calls.acquire().await;
+        let sent = self.send(message, context, method);
+        let answered = permit.run(sent, Result::is_ok, || {}).await;
+        let cancelled = || Err(CallError::Status(Status::deadline_exceeded("")));
+        answered
+            .unwrap_or_else(cancelled)
+            .inspect(|_| context.has_result.store(true, Ordering::Relaxed))
+    }
+
+    /// Sends one request. Repeats it if the loader never saw it (gRFC A6), or if a reused connection
+    /// closes without a response: loaders restart, and loading has no side effects.
+    async fn send<Q: Clone, A>(
+        &self,
+        message: Q,
+        context: &CallContext,
+        method: Method<Q, A>,
+    ) -> Result<A, CallError> {
         let began_at = self.clock.monotonic();
         let mut retries = 0;
         loop {
@@ -306,7 +335,9 @@ impl Loader {
             let client = Client::with_origin(lease.connection.clone(), self.url.0.clone())
                 .accept_compressed(CompressionEncoding::Gzip)
                 .max_decoding_message_size(self.message_bytes_max());
-            let answered = method(client, context.request(message.clone())).await;
+            let answered = method(client, context.request(message.clone()));
+            let answered =
+                retiring_connection(self.bounds.fetch_timeout, answered, || lease.retire()).await;
             match answered {
                 // A status with a source comes from the transport, not from the loader.
                 Err(status) if status.source().is_some() => {
@@ -358,7 +389,9 @@ impl BatchSource for Loader {
     ) -> BoxFuture<'a, Result<Vec<KeyResult>, FetchFailed>> {
         let mut context = CallContext {
             headers: HeaderMap::from_iter([(header::USER_AGENT, USER_AGENT)]),
-            deadline: self.clock.deadline(self.bounds.fetch_timeout * 9 / 10),
+            deadline: self.clock.deadline(self.bounds.time_limit() * 9 / 10),
+            partial_deadline: self.clock.deadline(self.bounds.fetch_timeout * 9 / 10),
+            has_result: AtomicBool::new(false),
         };
         context.headers.extend(headers.clone());
         context.headers.extend(self.metadata.clone());

@@ -48,10 +48,10 @@ const RESERVED_BYTES_MAX: u64 = 64 << 10;
 pub(super) struct Client {
     /// The upstream's name.
     name: String,
-    dialer: Dialer,
+    pub(super) dialer: Dialer,
     pool: Pool,
     pub(super) budget: BodyBudget,
-    clock: Clock,
+    pub(super) clock: Clock,
 }
 
 /// A response whose body is unread, and the connection that carries it.
@@ -125,7 +125,11 @@ impl Client {
         let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
         let proxy = self.dialer.forwarding_proxy(&origin);
         let now = self.clock.monotonic();
-        if let Some(mut used) = self.pool.take(&origin, policy, |_| true, now).await {
+        let is_suitable = |own: &Connection| match &request.tunnel {
+            Some(tunnel) => own.is_tunnelled || !tunnel.is_preferred,
+            None => !own.is_tunnelled,
+        };
+        if let Some(mut used) = self.pool.take(&origin, policy, is_suitable, now).await {
             used.has_repeated_write = false;
             let wire = request.to_send(used.is_http2(), proxy);
             match used.send(wire.ok_or(RequestError::Url)?, None).await {
@@ -177,7 +181,10 @@ impl Client {
     ) -> Result<OpenResponse, RequestError> {
         let origin = Origin::of(&request.url).ok_or(RequestError::Url)?;
         let proxy = self.dialer.forwarding_proxy(&origin);
-        let mut new = self.dialer.dial(&origin, policy).await?;
+        let mut new = self
+            .dialer
+            .dial(&origin, policy, request.tunnel.as_ref())
+            .await?;
         if let Some(shared) = new.share().filter(|_| upload.is_none()) {
             self.keep(shared);
         }
@@ -282,7 +289,7 @@ fn takes_write(connection: &Connection, is_streamed: bool, now: Duration) -> boo
         !connection.has_server_error
             && (connection.has_repeated_write || idle_for >= UNANNOUNCED_CLOSE_MAX)
     };
-    is_safe && idle_for < WRITE_IDLE_MAX
+    is_safe && idle_for < WRITE_IDLE_MAX && !connection.is_tunnelled
 }
 
 pub(super) fn is_unexpected_eof(error: &BoxError) -> bool {

@@ -8,7 +8,7 @@ use std::{
     pin::pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -70,8 +70,11 @@ pub(super) struct Connection {
     pub(super) has_repeated_write: bool,
     /// Its last response was a 5xx.
     pub(super) has_server_error: bool,
+    /// It leads through another node.
+    pub(super) is_tunnelled: bool,
     /// When the origin has last sent something, on the monotonic clock.
     heard_ms: Arc<AtomicU64>,
+    has_small_reads: Arc<AtomicBool>,
     sender: Sender,
     driver: Arc<DropGuard>,
 }
@@ -104,7 +107,9 @@ impl Connection {
         clock: &Clock,
     ) -> hyper::Result<Self> {
         let heard_ms = Arc::new(AtomicU64::new(clock.monotonic_ms()));
-        let io = TokioIo::new(OriginStream::new(io, heard_ms.clone(), clock.clone()));
+        let has_small_reads = Arc::<AtomicBool>::default();
+        let io = OriginStream::new(io, heard_ms.clone(), has_small_reads.clone(), clock.clone());
+        let io = TokioIo::new(io);
         let tasks = ConnectionTasks::default();
         let driver = Arc::new(tasks.0.clone().drop_guard());
         let sender = if is_http2 {
@@ -144,7 +149,9 @@ impl Connection {
             idle_since: dialled_at,
             has_repeated_write: false,
             has_server_error: false,
+            is_tunnelled: false,
             heard_ms,
+            has_small_reads,
             sender,
             driver,
         })
@@ -159,9 +166,16 @@ impl Connection {
             origin: self.origin.clone(),
             sender: Sender::Http2(sender.clone(), streams_max.clone()),
             heard_ms: self.heard_ms.clone(),
+            has_small_reads: self.has_small_reads.clone(),
             driver: self.driver.clone(),
             ..*self
         })
+    }
+
+    /// Keeps the read buffer small, unless other responses share it.
+    pub(super) fn set_small_reads(&self, are_small: bool) {
+        self.has_small_reads
+            .store(are_small && !self.is_http2(), Ordering::Relaxed);
     }
 
     pub(super) fn is_http2(&self) -> bool {

@@ -13,12 +13,11 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt as _, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures::{StreamExt, stream::FuturesUnordered};
 use holdfast_proto::v1::FailureClass;
 use holdfast_runtime::clock::Clock;
 use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
     sync::Semaphore,
 };
@@ -30,6 +29,7 @@ use super::{
     origin::Origin,
     proxy::{Proxy, ProxyError},
     redirect::AddressPolicy,
+    tunnel::{ByteStream, RouteMemory, Tunnel},
 };
 
 /// The head start of each address over the next (RFC 8305 §5).
@@ -52,7 +52,16 @@ pub(super) struct Dialer {
     /// The TLS handshake is limited only by the call's own timeout.
     is_handshake_patient: bool,
     look_ups: Arc<Semaphore>,
+    route: Arc<RouteMemory>,
     clock: Clock,
+}
+
+/// An open connection, before its handshakes.
+pub(super) struct Socket {
+    pub(super) stream: Box<dyn ByteStream>,
+    /// See [`Connection::address`].
+    pub(super) address: Option<SocketAddr>,
+    pub(super) is_tunnelled: bool,
 }
 
 /// Why a connection could not be opened.
@@ -89,6 +98,7 @@ impl Dialer {
             connect_timeout,
             is_handshake_patient: false,
             look_ups: Arc::new(Semaphore::new(LOOK_UPS_MAX)),
+            route: Arc::default(),
             clock,
         }
     }
@@ -134,33 +144,44 @@ impl Dialer {
         &self,
         origin: &Origin,
         policy: &AddressPolicy,
+        tunnel: Option<&Tunnel>,
     ) -> Result<Connection, DialError> {
+        let dialled_at = self.clock.monotonic();
         let mut late = pin!(tokio::time::sleep(self.connect_timeout));
-        let handshake = tokio::select! {
+        let direct = || Box::pin(self.connect(origin, policy));
+        let connect = async {
+            match tunnel {
+                Some(tunnel) => {
+                    Box::pin(tunnel.connect(origin, direct, &self.route, self.connect_timeout))
+                        .await
+                }
+                None => direct().await,
+            }
+        };
+        let socket = tokio::select! {
             biased;
-            connected = Box::pin(self.connect(origin, policy)) => connected?,
+            connected = connect => connected?,
             () = &mut late => return Err(DialError::Timeout),
         };
-        tokio::select! {
+        let is_tunnelled = socket.is_tunnelled;
+        let mut connection = tokio::select! {
             biased;
-            opened = handshake => opened,
-            () = late, if !self.is_handshake_patient => Err(DialError::Timeout),
-        }
+            opened = Box::pin(self.handshake(socket, origin, policy, dialled_at)) => opened?,
+            () = late, if !self.is_handshake_patient => return Err(DialError::Timeout),
+        };
+        connection.is_tunnelled = is_tunnelled;
+        Ok(connection)
     }
 
-    /// Connects, and returns the handshake that is still to be made.
-    async fn connect<'a>(
-        &'a self,
-        origin: &'a Origin,
-        policy: &'a AddressPolicy,
-    ) -> Result<BoxFuture<'a, Result<Connection, DialError>>, DialError> {
-        let dialled_at = self.clock.monotonic();
+    /// Connects from this node.
+    pub(super) async fn connect(
+        &self,
+        origin: &Origin,
+        policy: &AddressPolicy,
+    ) -> Result<Socket, DialError> {
         if let Some(socket) = &self.socket {
             let stream = UnixStream::connect(socket).await;
-            let stream = stream.map_err(DialError::Connect)?;
-            return Ok(self
-                .handshake(stream, origin, policy, None, dialled_at)
-                .boxed());
+            return Ok(Socket::direct(stream.map_err(DialError::Connect)?, None));
         }
         if let Some(proxy) = &self.proxy {
             let address = origin.literal_address();
@@ -172,14 +193,9 @@ impl Dialer {
                 .await
                 .map_err(ProxyError::Connect)?;
             if proxy.forwards_to(origin) {
-                return Ok(self
-                    .handshake(stream, origin, policy, address, dialled_at)
-                    .boxed());
+                return Ok(Socket::direct(stream, address));
             }
-            let tunnel = proxy.tunnel(stream, origin).await?;
-            return Ok(self
-                .handshake(tunnel, origin, policy, address, dialled_at)
-                .boxed());
+            return Ok(Socket::direct(proxy.tunnel(stream, origin).await?, address));
         }
         let mut addresses = self.resolve(origin).await.map_err(DialError::Resolve)?;
         addresses.retain(|address| policy.permits(*address));
@@ -187,9 +203,7 @@ impl Dialer {
             return Err(DialError::Forbidden);
         }
         let (stream, address) = open(addresses).await.map_err(DialError::Connect)?;
-        Ok(self
-            .handshake(stream, origin, policy, Some(address), dialled_at)
-            .boxed())
+        Ok(Socket::direct(stream, Some(address)))
     }
 
     async fn connect_to_proxy(&self, proxy: &Proxy) -> io::Result<TcpStream> {
@@ -202,10 +216,11 @@ impl Dialer {
     /// Performs the TLS handshake, if the origin uses TLS, and then the HTTP handshake.
     async fn handshake(
         &self,
-        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        Socket {
+            stream, address, ..
+        }: Socket,
         origin: &Origin,
         policy: &AddressPolicy,
-        address: Option<SocketAddr>,
         dialled_at: Duration,
     ) -> Result<Connection, DialError> {
         let (own, clock) = (origin.clone(), &self.clock);
@@ -250,6 +265,16 @@ impl Dialer {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no address"));
         }
         Ok(addresses)
+    }
+}
+
+impl Socket {
+    fn direct(stream: impl ByteStream, address: Option<SocketAddr>) -> Self {
+        Self {
+            stream: Box::new(stream),
+            address,
+            is_tunnelled: false,
+        }
     }
 }
 

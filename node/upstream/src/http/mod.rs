@@ -28,6 +28,7 @@ mod request;
 mod response;
 mod spec;
 mod stream;
+mod tunnel;
 mod upload;
 
 #[cfg(test)]
@@ -42,7 +43,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use holdfast_proto::{
     peer::{Directives, RedirectLimit, Validators},
     v1::FailureClass,
@@ -213,24 +214,53 @@ impl Http {
     }
 
     /// Tries the URLs by their positions, those that failed recently last. Each gets an equal share of
-    /// the remaining time.
+    /// what remains of `fetch_timeout`. If calls may be late, one that exceeds its share goes on beside the next.
     async fn with_failover<F: Future<Output = FetchResult>>(
         &self,
         auth: Option<&Auth>,
         fetch: impl Fn(usize) -> F,
     ) -> FetchResult {
-        let deadline = self.clock.deadline(self.spec.bounds.fetch_timeout);
+        let bounds = &self.spec.bounds;
+        let deadline = self.clock.deadline(bounds.fetch_timeout);
+        let end = self.clock.deadline(bounds.time_limit());
         Self::await_credentials(auth, &deadline).await?;
         let places = self.endpoints();
         let mut result = Err(FailureClass::Refused.into());
+        let mut running = FuturesUnordered::new();
         for (tried, &place) in places.iter().enumerate() {
-            let share = deadline.left() / u32::try_from(places.len() - tried).unwrap_or(u32::MAX);
-            let fetch = Box::pin(fetch(place));
-            let fetched = tokio::time::timeout(share, fetch).await;
-            result = fetched.unwrap_or(Err(FailureClass::Timeout.into()));
-            match &result {
-                Err(failed) if should_fail_over(*failed) => self.mark_down(place, *failed),
-                _ => break,
+            let left = u32::try_from(places.len() - tried).unwrap_or(u32::MAX);
+            let is_last = left == 1;
+            let share = if is_last {
+                end.left()
+            } else {
+                deadline.left() / left
+            };
+            running.push(fetch(place).map(move |fetched| (place, fetched)));
+            let answer = async {
+                while let Some((from, fetched)) = running.next().await {
+                    match fetched {
+                        Err(failed) if should_fail_over(failed) => {
+                            self.mark_down(from, failed);
+                            result = Err(failed);
+                        }
+                        answer => return Some(answer),
+                    }
+                    if from == place && !is_last {
+                        break;
+                    }
+                }
+                None
+            };
+            match tokio::time::timeout(share, answer).await {
+                Ok(Some(answer)) => return answer,
+                Ok(None) => {}
+                Err(_) => {
+                    self.mark_down(place, FailureClass::Timeout.into());
+                    result = Err(FailureClass::Timeout.into());
+                    if bounds.late_timeout.is_none() {
+                        running.clear();
+                    }
+                }
             }
         }
         result
@@ -304,6 +334,7 @@ impl Http {
             method,
             url,
             raw_target: None,
+            tunnel: None,
             headers,
             body,
         };

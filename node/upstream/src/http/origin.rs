@@ -1,6 +1,9 @@
 //! The origin of a URL, which is the dial target and the connection pool's key.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
 
 use url::{Host, Url};
 
@@ -35,5 +38,12 @@ impl Origin {
             Host::Domain(_) => return None,
         };
         Some(SocketAddr::new(ip, self.port))
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.is_tls { "https" } else { "http" };
+        write!(f, "{scheme}://{}:{}", self.host, self.port)
     }
 }

@@ -65,7 +65,10 @@ impl Pool {
                 return;
             }
             let replaces_it = |own: &Connection| {
-                own.is_http2() && own.origin == connection.origin && own.has_free_stream()
+                own.is_http2()
+                    && own.origin == connection.origin
+                    && own.is_tunnelled == connection.is_tunnelled
+                    && own.has_free_stream()
             };
             if let Some(own) = idle.iter_mut().find(|own| replaces_it(own)) {
                 // Writes can use only a connection that has just answered.

@@ -12,7 +12,7 @@ use http::{
 use http_body_util::Full;
 use url::{Position, Url};
 
-use super::{connection::WireRequest, headers, proxy::Proxy, redirect};
+use super::{connection::WireRequest, headers, proxy::Proxy, redirect, tunnel::Tunnel};
 
 /// A request to an origin. It has no `Debug`, because the body may contain a secret.
 #[derive(Clone)]
@@ -23,6 +23,8 @@ pub(super) struct OriginRequest {
     pub(super) raw_target: Option<String>,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
+    /// A second way to the origin.
+    pub(super) tunnel: Option<Tunnel>,
 }
 
 impl OriginRequest {
@@ -126,6 +128,7 @@ mod tests {
             method: method.clone(),
             url: Url::parse("https://h/a").unwrap(),
             raw_target: None,
+            tunnel: None,
             headers: HeaderMap::from_iter([
                 (header::CONTENT_TYPE, HeaderValue::from_static("text/plain")),
                 (header::AUTHORIZATION, HeaderValue::from_static("x")),

@@ -5,13 +5,16 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
 };
 
 use holdfast_runtime::clock::Clock;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// hyper sizes its buffer by the reads so far, so this keeps that buffer at 32 KiB.
+pub(super) const SMALL_READ_BYTES: usize = 30 << 10;
 
 /// A stream that notes when the origin has last sent something, and that can be read after the origin has closed it.
 ///
@@ -21,14 +24,21 @@ pub(super) struct OriginStream<S> {
     stream: S,
     /// On the monotonic clock.
     heard_ms: Arc<AtomicU64>,
+    has_small_reads: Arc<AtomicBool>,
     clock: Clock,
 }
 
 impl<S> OriginStream<S> {
-    pub(super) fn new(stream: S, heard_ms: Arc<AtomicU64>, clock: Clock) -> Self {
+    pub(super) fn new(
+        stream: S,
+        heard_ms: Arc<AtomicU64>,
+        has_small_reads: Arc<AtomicBool>,
+        clock: Clock,
+    ) -> Self {
         Self {
             stream,
             heard_ms,
+            has_small_reads,
             clock,
         }
     }
@@ -40,7 +50,17 @@ impl<S: AsyncRead + Unpin> AsyncRead for OriginStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
+        let read = if buffer.remaining() > SMALL_READ_BYTES
+            && self.has_small_reads.load(Ordering::Relaxed)
+        {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(SMALL_READ_BYTES));
+            let read = ready!(Pin::new(&mut self.stream).poll_read(context, &mut part));
+            let bytes = part.filled().len();
+            buffer.advance(bytes);
+            read
+        } else {
+            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))
+        };
         self.heard_ms
             .store(self.clock.monotonic_ms(), Ordering::Relaxed);
         Poll::Ready(read)

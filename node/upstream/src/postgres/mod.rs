@@ -165,12 +165,14 @@ impl Postgres {
             tags,
             batch: parts.limits.batch,
             bytes_max: spec.bounds.max_body_bytes,
-            transaction: ReadTransaction::new(spec.bounds.fetch_timeout),
+            transaction: ReadTransaction::new(spec.bounds.time_limit()),
             standby_misses: AtomicU64::new(0),
         };
         let settings = (&spec.server, &spec.query, spec.result, &spec.version_query);
         let tags = spec.result_tags.as_ref();
         let tags = tags.map(|tags| format!("{tags:?}")).unwrap_or_default();
+        // A late call gives up the only slot, but keeps its session.
+        let sessions_min = 1 + usize::from(spec.bounds.late_timeout.is_some());
         Ok(Self {
             name: parts.name.to_owned(),
             params: spec.params.clone(),
@@ -183,7 +185,7 @@ impl Postgres {
             subscriber: Subscriber::new(parts.name, spec, &routes),
             sessions: Arc::new(SessionPool::new(
                 routes,
-                parts.limits.max_concurrent,
+                parts.limits.max_concurrent.max(sessions_min),
                 parts.shared.clock.clone(),
             )),
             failures: AtomicU64::new(0),

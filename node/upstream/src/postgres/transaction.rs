@@ -32,9 +32,9 @@ pub(super) enum ServerRole {
 }
 
 impl ReadTransaction {
-    pub(super) fn new(fetch_timeout: Duration) -> Self {
+    pub(super) fn new(time_limit: Duration) -> Self {
         // The server times out first, so that it reports the reason.
-        let timeout_ms = (fetch_timeout * 9 / 10).as_millis().max(1);
+        let timeout_ms = (time_limit * 9 / 10).as_millis().max(1);
         Self {
             begin: format!(
                 "BEGIN READ ONLY; SET LOCAL statement_timeout = {timeout_ms}; \

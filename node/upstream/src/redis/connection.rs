@@ -37,6 +37,7 @@ use url::{Host, Url};
 
 use crate::{
     FetchFailed,
+    calls::retiring_connection,
     http::dial::{ADDRESSES_MAX, connect_first, interleaved},
     secret::Secret,
 };
@@ -84,6 +85,7 @@ pub(super) struct Dialer {
     /// `None` disables TLS.
     pub(super) tls: Option<TlsConnector>,
     pub(super) connect_timeout: Duration,
+    pub(super) fetch_timeout: Duration,
     pub(super) clock: Clock,
     /// When each warning was last logged.
     pub(super) warned_at: Mutex<BTreeMap<&'static str, Duration>>,
@@ -96,7 +98,7 @@ type SharedDial = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<ConnectE
 struct Connection {
     commands: MultiplexedConnection,
     dialled_at: Duration,
-    /// Set once a call on this connection ends without a reply.
+    /// Set once a call on this connection goes without a reply.
     is_retired: AtomicBool,
     _driver: AbortOnDropHandle<()>,
 }
@@ -182,9 +184,9 @@ impl Server {
             connection.map_err(|error| FetchFailed::from(FailureClass::Connect).because(error))?;
         let mut unanswered = InFlightGuard(Some(&connection));
         let mut shared = connection.commands.clone();
-        let replies = shared
-            .req_packed_commands(commands, 0, commands.len())
-            .await;
+        let replies = shared.req_packed_commands(commands, 0, commands.len());
+        let retire = || connection.is_retired.store(true, Ordering::Relaxed);
+        let replies = retiring_connection(self.dialer.fetch_timeout, replies, retire).await;
         let replies = replies.map_err(|error| {
             let upstream = self.dialer.upstream.as_str();
             tracing::debug!(

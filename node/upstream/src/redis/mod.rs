@@ -180,6 +180,7 @@ impl Redis {
                 password,
                 tls,
                 connect_timeout: spec.bounds.connect_timeout,
+                fetch_timeout: spec.bounds.fetch_timeout,
                 clock: parts.shared.clock.clone(),
                 warned_at: Mutex::default(),
             }),

@@ -19,6 +19,31 @@ use crate::{
 /// The entries of a batch of keys, in order.
 type Views = Vec<Result<Option<View>, ReadManyError>>;
 
+/// A change to a key, as it concerns a fetch that was running then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryChange {
+    /// Another fetch has stored its result.
+    Fetched {
+        fetched_at: Millis,
+        stored_at: Millis,
+        is_stale: bool,
+    },
+    Invalidated,
+    /// The key was set, touched or deleted.
+    Written,
+}
+
+impl EntryChange {
+    /// Describes the fetch that has left this entry.
+    pub fn fetch_of(view: &View) -> Self {
+        Self::Fetched {
+            fetched_at: view.timeline().fetched_at,
+            stored_at: view.changed_at(),
+            is_stale: view.is_invalidated(),
+        }
+    }
+}
+
 /// Everything that a replica stores for a key.
 pub struct Inspected {
     /// The entry, without its value if that is only on disk.
@@ -246,13 +271,27 @@ impl Replica {
         })
     }
 
-    /// Like [`Self::unchanged_until`], but continues past invalidations.
-    pub fn unwritten_until(&self, key: &Key, tags: &[String], revision: Revision) -> Revision {
-        self.revision_before_change(key, tags, revision, |change| match change.what {
-            ChangeKind::Scope { deletes, .. } => !deletes,
-            ChangeKind::Key(_) => change.cause == ChangeCause::Invalidate,
-            ChangeKind::Keys(_) => false,
-        })
+    /// Returns the changes after `revision` to the key or to one of `tags`, and the revision up to which the
+    /// change feed has shown them.
+    pub fn changes_of(
+        &self,
+        key: &Key,
+        tags: &[String],
+        revision: Revision,
+    ) -> (Vec<EntryChange>, Revision) {
+        let mut changes = Vec::new();
+        let until = self.revision_before_change(key, tags, revision, |change| {
+            changes.push(match (&change.what, change.cause) {
+                (ChangeKind::Scope { deletes: false, .. }, _)
+                | (ChangeKind::Key(_), ChangeCause::Invalidate) => EntryChange::Invalidated,
+                (ChangeKind::Key(fetch), ChangeCause::Refresh) => fetch
+                    .view()
+                    .map_or(EntryChange::Written, |view| EntryChange::fetch_of(&view)),
+                _ => EntryChange::Written,
+            });
+            true
+        });
+        (changes, until)
     }
 
     /// Follows the change feed up to the first change to the key or to one of `tags`, unless that `is_ignored`.

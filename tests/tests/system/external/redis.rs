@@ -232,6 +232,16 @@ async fn a_redis_that_is_down_hangs_or_comes_back_is_noticed_and_its_values_are_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs redis-server"]
 async fn silent_connection_is_replaced() -> anyhow::Result<()> {
+    replaces_silent_connection(", fetch_timeout: 1s").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs redis-server"]
+async fn silent_connection_is_replaced_while_its_call_goes_on() -> anyhow::Result<()> {
+    replaces_silent_connection("").await
+}
+
+async fn replaces_silent_connection(upstream: &str) -> anyhow::Result<()> {
     let redis = Redis::start().await?;
     redis.execute::<redis::Value>(&set("7", b"v")).await?;
     let (listener, server) = (TcpListener::bind("127.0.0.1:0").await?, redis.address());
@@ -244,7 +254,7 @@ async fn silent_connection_is_replaced() -> anyhow::Result<()> {
             }
         }
     });
-    let cluster = cluster(in_process(), address, ["", ", fetch_timeout: 1s", ""]).await?;
+    let cluster = cluster(in_process(), address, ["", upstream, ""]).await?;
     let client = cluster.client(0);
     assert_eq!(failure(&client, "s/7").await?.0, "TIMEOUT");
     cluster

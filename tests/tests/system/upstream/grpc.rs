@@ -129,10 +129,7 @@ async fn loader_request_and_response_fields_are_honored() -> anyhow::Result<()> 
     assert_eq!(call.requests[0].etag, "");
     assert_eq!(call.metadata.get("x-shop").context("metadata")?, "tea");
     let left = holdfast_proto::timeout::remaining(&call.metadata).context("no deadline")?;
-    ensure!(
-        left <= Duration::from_secs(4) && !left.is_zero(),
-        "{left:?}"
-    );
+    ensure!(left <= MINUTE && left > MINUTE / 2, "{left:?}");
     let mut traced = Request::new(GetRequest {
         key: "order/traced".into(),
         ..Default::default()
@@ -494,4 +491,24 @@ fn files(directory: &Path) -> anyhow::Result<Vec<std::path::PathBuf>> {
         }
     }
     Ok(found)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn successor_of_a_silent_batch_gets_a_slot_and_a_new_connection() -> anyhow::Result<()> {
+    let loader = Loader::start()?;
+    loader.respond(|_| Ok(value("v")));
+    loader.hang(true);
+    let limits = ", batch_size: 2, batch_buffer_timeout: 100ms, max_concurrent: 1";
+    let cluster = cluster(shop(&loader, "", limits, "")).await?;
+    let client = cluster.client(0);
+    let keys = ["order/1", "order/2"].map(String::from);
+    ensure!(read_all(&client, &keys).await.iter().all(Result::is_err));
+    let silent = loader.last_call()?.from;
+    loader.hang(false);
+    let is_there = async || client.get("order/3").await.is_ok();
+    cluster
+        .until("the loader is called again", is_there)
+        .await?;
+    assert_ne!(loader.last_call()?.from, silent);
+    cluster.stop().await
 }

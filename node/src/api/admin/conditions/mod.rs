@@ -110,6 +110,11 @@ impl ConditionMonitor {
             problems
                 .push(NodeProblem::of_condition(Condition::ResultsUnstorable, text).about(reason));
         }
+        for budget in self.node.metrics.exhausted_budgets(now) {
+            let (label, effect) = (budget.label(), budget.effect());
+            let text = format!("its budget for {label} is exhausted: {effect}");
+            problems.push(NodeProblem::of_condition(Condition::BudgetExhausted, text).about(label));
+        }
         if self.node.metrics.is_reload_rejected() {
             let text = "it rejected its last reload, and keeps its previous configuration";
             problems.push(NodeProblem::of_condition(

@@ -50,9 +50,6 @@ pub(in crate::refresh) struct FetchAttempt<'a> {
     /// The term in which the result is committed, or `NO_TERM` in failover mode.
     pub(in crate::refresh) term: u64,
     pub(in crate::refresh) started: Revision,
-    /// The commit of an earlier call, with only invalidations between `started` and it. The result replaces that
-    /// call's, and is stored as stale.
-    pub(in crate::refresh) stale_after: Option<Revision>,
     /// The call probes an upstream whose breaker is half open.
     pub(in crate::refresh) is_probe: bool,
     /// The stored entry, even if it is kept only for revalidation.
@@ -480,7 +477,7 @@ impl FetchAttempt<'_> {
     pub(in crate::refresh) fn commit(&self, result: commit_fetch::Result) -> CommitFetch {
         CommitFetch {
             key: self.flight.key.clone().into(),
-            fetch_started_revision: self.stale_after.unwrap_or(self.started),
+            fetch_started_revision: self.started,
             term: self.term,
             result: Some(result),
             fetched_by: self.flight.replica.node_id(),

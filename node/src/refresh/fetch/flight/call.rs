@@ -10,6 +10,7 @@ use holdfast_proto::{
     v1::FailureClass,
 };
 use holdfast_raft::View;
+use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::attempt::FetchAttempt;
@@ -45,8 +46,6 @@ pub(in crate::refresh) struct CallResult {
     pub(in crate::refresh) is_copy: bool,
     /// It is a proxy's successful response with the stored body. One without a body says all in its head.
     pub(in crate::refresh) repeats_body: bool,
-    /// It is a pending fill, whose commit may wait this long for others.
-    pub(in crate::refresh) commit_within: Option<Duration>,
 }
 
 /// How a call has gone, apart from its response.
@@ -143,9 +142,11 @@ impl CallResult {
 }
 
 impl FetchAttempt<'_> {
-    pub(in crate::refresh) async fn call(
+    /// Calls the upstream, which cancels `silence` if the call becomes late.
+    pub(super) async fn call(
         &self,
         matched: &Matched<'_>,
+        silence: &CancellationToken,
     ) -> Result<CallResult, FetchFailed> {
         let (flight, upstream, clock) = (self.flight, self.upstream, &self.node.clock);
         // A key with invalid tags is refused without a call, like one that yields no valid URL.
@@ -166,6 +167,7 @@ impl FetchAttempt<'_> {
             headers: &headers,
             known: known.as_ref(),
             is_waited_for: flight.reporter.has_waiters(),
+            silence: Some(silence),
         };
         let call = upstream.fetch(params);
         let result = tokio::time::timeout(FETCH_TIMEOUT_MAX, call.instrument(span)).await;
@@ -188,7 +190,11 @@ impl FetchAttempt<'_> {
             Ok(_) => CallOutcome::Value,
             Err(failed) => CallOutcome::Failed(failed),
         };
-        self.queue.metrics.called(outcome, latency);
+        // A late call has been counted as a timeout. Its latency may only be the length of a hang.
+        let is_late = flight.is_late();
+        if !is_late {
+            self.queue.metrics.called(outcome, latency);
+        }
         let batched = upstream.take_batched_fetches();
         self.queue.metrics.fetches_batched(batched);
         let times = CallTimes {
@@ -217,7 +223,9 @@ impl FetchAttempt<'_> {
         };
         let http_directives = fetched.http_directives;
         let result = self.interpret(fetched, http_directives, &policy_tags, times)?;
-        self.queue.record_latency(latency);
+        if !is_late {
+            self.queue.record_latency(latency);
+        }
         Ok(result)
     }
 
@@ -264,7 +272,6 @@ impl FetchAttempt<'_> {
             may_lag,
             is_copy: false,
             repeats_body: false,
-            commit_within: None,
         })
     }
 

@@ -74,11 +74,7 @@ impl FetchAttempt<'_> {
 
     /// Deletes the entry that an unstored response supersedes. Returns `None` if the waiters need
     /// another flight.
-    pub(super) async fn withdraw(
-        &self,
-        response: &CallResult,
-        class: FailureClass,
-    ) -> Option<FlightResult> {
+    async fn withdraw(&self, response: &CallResult, class: FailureClass) -> Option<FlightResult> {
         // After a 304 the waiters' value is the stored one, so read it before it is deleted.
         let mut unstored = self.unstored(response, class).await;
         let withdrawn = peer::Withdrawn {
@@ -90,7 +86,7 @@ impl FetchAttempt<'_> {
             self.flight.set_committed(done.revision);
         }
         let revision = match written {
-            Ok(Some(outcome::Result::Done(done))) if !self.is_overtaken(&done) => done.revision,
+            Ok(Some(outcome::Result::Done(done))) if !done.is_overtaken => done.revision,
             Ok(Some(outcome::Result::Done(_) | outcome::Result::Fenced(_))) => {
                 return self.hand_over_overtaken(response, unstored);
             }
@@ -120,27 +116,6 @@ impl FetchAttempt<'_> {
         response: &CallResult,
         responded_at: Duration,
     ) -> CommitOutcome {
-        let outcome = self.store_once(groups, response, responded_at).await;
-        // A sweep or an eviction during the fetch fences a patch, but not the whole value.
-        let is_entry_gone = matches!(outcome, CommitOutcome::Fenced)
-            && response.patch.is_some()
-            && matches!(self.flight.replica.peek(&self.flight.key).await, Ok(None));
-        if !is_entry_gone {
-            return outcome;
-        }
-        let whole = CallResult {
-            patch: None,
-            ..response.clone()
-        };
-        Box::pin(self.store_once(groups, &whole, responded_at)).await
-    }
-
-    async fn store_once(
-        &self,
-        groups: &CommitGroups,
-        response: &CallResult,
-        responded_at: Duration,
-    ) -> CommitOutcome {
         let (flight, policy) = (self.flight, self.policy);
         if let Some(class) = self.refusal(response) {
             self.node.metrics.commit("unstored");
@@ -156,10 +131,10 @@ impl FetchAttempt<'_> {
         let may_wait = !flight.reporter.has_waiters()
             && (is_routine
                 || self.stored.is_some() && self.queue.flight_count() >= GROUP_FLIGHTS_MIN);
-        let (urgency, delay) = match response.commit_within {
-            Some(wait) => (Urgency::Fill(wait.saturating_sub(waited)), wait),
-            None if may_wait => (Urgency::Refresh, GROUP_DELAY),
-            None => (Urgency::Now, Duration::ZERO),
+        let (urgency, delay) = if may_wait {
+            (Urgency::Refresh, GROUP_DELAY)
+        } else {
+            (Urgency::Now, Duration::ZERO)
         };
         wait_max = wait_max.saturating_add(delay);
         let mut write = Box::pin(groups.commit(self.node, &flight.replica, op, urgency));
@@ -182,7 +157,7 @@ impl FetchAttempt<'_> {
             flight.set_committed(done.revision);
         }
         let (outcome, label) = match written {
-            Ok(Some(outcome::Result::Done(done))) if self.is_overtaken(&done) => {
+            Ok(Some(outcome::Result::Done(done))) if done.is_overtaken => {
                 (CommitOutcome::Overtaken, stored_label)
             }
             Ok(Some(outcome::Result::Done(done))) => {
@@ -210,13 +185,9 @@ impl FetchAttempt<'_> {
         outcome
     }
 
-    fn is_overtaken(&self, done: &peer::Done) -> bool {
-        done.is_overtaken || self.stale_after.is_some()
-    }
-
     /// Keeps the result in the overlay, by the rules that a leader stores it by. Waiters get the
     /// value itself, because it may be evicted before they read it.
-    fn store_in_overlay(
+    pub(in crate::refresh) fn store_in_overlay(
         &self,
         failover: &Failover,
         response: &CallResult,
@@ -288,7 +259,7 @@ impl FetchAttempt<'_> {
 }
 
 /// Describes a commit outcome that is neither a success nor a fence, for the log.
-fn describe_rejection(result: Option<outcome::Result>) -> String {
+pub(in crate::refresh) fn describe_rejection(result: Option<outcome::Result>) -> String {
     match result {
         Some(outcome::Result::Rejected(rejected)) => rejected.message,
         _ => "unexpected outcome".to_owned(),

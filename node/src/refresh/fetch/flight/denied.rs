@@ -39,10 +39,7 @@ const REMOVALS_MAX: usize = 256;
 impl FetchAttempt<'_> {
     /// Records that the call, which began at the monotonic time `began`, got a value or a 304.
     pub(in crate::refresh) fn note_success(&self, flights: &Flights, began: Duration) {
-        let now = self.node.clock.monotonic();
-        if self.queue.denials.succeeded(&self.flight.key, began, now) {
-            flights.denials_changed.notify_one();
-        }
+        flights.note_success(self.queue, &self.flight.key, began);
     }
 
     /// Records that the call met an outage. Returns the status of an earlier denial that rules out the stored
@@ -74,7 +71,7 @@ impl FetchAttempt<'_> {
         match verdict {
             // The overlay cannot demote a value, and leaves the stored one alone.
             DenialVerdict::Doubted if self.term == NO_TERM => return DenialVerdict::Confirmed,
-            // The key's next call may be the leader's, which would know nothing of this node's doubt.
+            // The leader is out of reach, and would know nothing of this node's doubt.
             DenialVerdict::Doubted
                 if self.flight.replica.leads().is_none() && !self.queue.denials.denies_all() =>
             {
@@ -206,6 +203,16 @@ impl FetchAttempt<'_> {
 }
 
 impl Flights {
+    /// Like [`FetchAttempt::note_success`], for a call of any node.
+    pub(in crate::refresh) fn note_success(&self, queue: &FetchQueue, key: &Key, began: Duration) {
+        if queue
+            .denials
+            .succeeded(key, began, self.node.clock.monotonic())
+        {
+            self.denials_changed.notify_one();
+        }
+    }
+
     /// Has the values whose denial is confirmed removed now.
     pub(in crate::refresh) fn hasten_removals(&self) {
         self.denials_changed.notify_one();

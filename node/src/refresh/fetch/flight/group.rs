@@ -34,7 +34,7 @@ const BATCH_BYTES: usize = 128 << 10;
 
 /// How long a commit may wait for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Urgency {
+pub(in crate::refresh) enum Urgency {
     Now,
     Refresh,
     /// A pending fill waits at most this long, and not at all after a pause.
@@ -65,7 +65,7 @@ pub(in crate::refresh) struct CommitGroups(Arc<Mutex<HashMap<ShardId, ShardGroup
 
 impl CommitGroups {
     /// Writes a command, in its shard's group if it may wait or one is open. Returns `None` if it is replaced.
-    pub(super) async fn commit(
+    pub(in crate::refresh) async fn commit(
         &self,
         node: &NodeContext,
         replica: &Arc<Replica>,

@@ -8,7 +8,7 @@ mod denied;
 pub(in crate::refresh) mod group;
 mod join;
 mod overtaken;
-mod proxied;
+pub(in crate::refresh) mod proxied;
 mod run;
 
 use std::{sync::Arc, time::Duration};

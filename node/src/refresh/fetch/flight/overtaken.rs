@@ -24,7 +24,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Returns the result of a commit that was discarded, or `None` if the waiters need another flight.
-    pub(super) async fn fenced(&self, response: &CallResult) -> Option<FlightResult> {
+    pub(in crate::refresh) async fn fenced(&self, response: &CallResult) -> Option<FlightResult> {
         let (flight, replica) = (self.flight, &self.flight.replica);
         // A revalidation is also fenced if its entry was swept or evicted.
         if !self.has_changed(response).await {
@@ -46,7 +46,7 @@ impl FetchAttempt<'_> {
     }
 
     /// Offers the response to the waiters who arrived before the change, and has the key fetched again.
-    pub(super) async fn overtaken(
+    pub(in crate::refresh) async fn overtaken(
         &self,
         response: &CallResult,
         class: FailureClass,

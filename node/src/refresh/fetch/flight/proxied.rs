@@ -3,20 +3,16 @@
 use std::{borrow::Cow, time::Duration};
 
 use holdfast_proto::{
-    peer::{Lifetime, command::Op, outcome},
+    peer::Lifetime,
     timeline::{FOREVER, Millis, Phase, after},
     v1::FailureClass,
 };
 use holdfast_raft::View;
 
-use super::{
-    Flights,
-    attempt::{FetchAttempt, FlightResult},
-    call::CallResult,
-};
+use super::{attempt::FetchAttempt, call::CallResult};
 use crate::{
-    policy::{Policy, directives, millis, rules::Rules},
-    refresh::{FetchOutcome, FetchReport, Need, commit, failover::NO_TERM},
+    policy::{Policy, directives, millis},
+    refresh::{FetchOutcome, FetchReport, Need},
     upstream::http::reverse::{Fallback, is_copy},
 };
 
@@ -24,25 +20,6 @@ use crate::{
 const COPY_BYTES_PER_SECOND: u32 = 256 << 10;
 
 impl FetchAttempt<'_> {
-    /// Commits a proxy's response, unless it would only rewrite a recent one that is kept for outages.
-    pub(in crate::refresh) async fn fill(
-        &self,
-        flights: &Flights,
-        response: &CallResult,
-        responded_at: Duration,
-        rules: &Rules,
-    ) -> Option<FlightResult> {
-        if let Some(skipped) = self.skip(response).await {
-            return Some(skipped.into());
-        }
-        if response.is_copy && self.term != NO_TERM {
-            self.queue.gate.failures.forget(&self.flight.key);
-            self.store_copy(response).await;
-            return Some(FetchOutcome::NotLeading.into());
-        }
-        self.keep(flights, response, responded_at, rules).await
-    }
-
     /// Returns the report for a response that would only rewrite a recent one, or `None` if it must be committed.
     pub(in crate::refresh) async fn skip(&self, response: &CallResult) -> Option<FetchReport> {
         let skips = if response.is_copy {
@@ -100,20 +77,7 @@ impl FetchAttempt<'_> {
         let took = response.took.saturating_add(waited);
         let age_ms = millis(took.saturating_add(response.control.age));
         let delay_ms = millis(if response.may_lag { took } else { waited });
-        let overdue_ms = age_ms.saturating_sub(lifetime.fresh_ms).min(delay_ms);
-        if lifetime.stale_while_revalidate_ms != FOREVER {
-            lifetime.stale_while_revalidate_ms = lifetime
-                .stale_while_revalidate_ms
-                .saturating_sub(overdue_ms);
-        }
-        if overdue_ms > lifetime.min_refresh_interval_ms || self.stale_after.is_some() {
-            lifetime.fresh_ms = 0;
-        }
-        if self.stale_after.is_some() {
-            // An entry that is due at its commit counts as invalidated.
-            lifetime.refresh_after_ms = 0;
-            lifetime.min_refresh_interval_ms = 0;
-        }
+        allow_for_delay(lifetime, age_ms, delay_ms);
     }
 
     fn has_strict_ttl(&self, response: &CallResult) -> bool {
@@ -184,24 +148,21 @@ impl FetchAttempt<'_> {
         let pause = Duration::from_secs(response.bytes() as u64) / COPY_BYTES_PER_SECOND;
         millis(self.policy.min_refresh_interval.max(pause))
     }
+}
 
-    /// Commits a copy. If that fails, the origin has still withdrawn the response that it would replace.
-    async fn store_copy(&self, response: &CallResult) {
-        let (result, label) = self.result(response, Duration::ZERO);
-        let written = commit(&self.flight.replica, Op::CommitFetch(self.commit(result))).await;
-        let label = match written {
-            Ok(Some(outcome::Result::Done(done))) => {
-                self.flight.set_committed(done.revision);
-                label
-            }
-            Ok(Some(outcome::Result::Fenced(_))) => "fenced",
-            _ => {
-                if self.live.is_some_and(|live| !is_copy(live.content_type())) {
-                    self.withdraw(response, FailureClass::NoStore).await;
-                }
-                "failed"
-            }
-        };
-        self.node.metrics.commit(label);
+/// Takes from a lifetime what a response of this age has lost in the last `delay_ms`.
+pub(in crate::refresh) fn allow_for_delay(
+    lifetime: &mut Lifetime,
+    age_ms: Millis,
+    delay_ms: Millis,
+) {
+    let overdue_ms = age_ms.saturating_sub(lifetime.fresh_ms).min(delay_ms);
+    if lifetime.stale_while_revalidate_ms != FOREVER {
+        lifetime.stale_while_revalidate_ms = lifetime
+            .stale_while_revalidate_ms
+            .saturating_sub(overdue_ms);
+    }
+    if overdue_ms > lifetime.min_refresh_interval_ms {
+        lifetime.fresh_ms = 0;
     }
 }

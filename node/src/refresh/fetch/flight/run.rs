@@ -7,25 +7,32 @@
 //! ```
 //! No waiter gets a value that was fetched before a change that its client could know of.
 //! A failed fetch leaves the stored value unchanged, unless the origin has denied it. A flight always ends, and once running it
-//! continues even if all its waiters leave.
+//! continues even if all its waiters leave. If the upstream is silent, they get a timeout, and the flight goes on as a
+//! late one.
 
-use std::sync::Arc;
+use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
-use holdfast_proto::{Key, peer::command::Op, timeline::Millis, v1::FailureClass};
-use holdfast_raft::View;
+use holdfast_proto::{
+    Key,
+    peer::{CommitFetch, command::Op},
+    timeline::Millis,
+    v1::FailureClass,
+};
+use holdfast_raft::{Replica, View};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     Flights,
     attempt::{FetchAttempt, FlightResult},
-    call::FetchedBody,
+    call::{CallResult, FetchedBody},
 };
 use crate::{
     policy::{Matched, Policies, rules::Rules},
     refresh::{
         Failure,
         breaker::{
-            gate::BreakerPermit, hold::hold_if_requested, outage::Observation,
-            replication::KeyFetch,
+            gate::BreakerPermit, health::indicates_outage, hold::hold_if_requested,
+            outage::Observation, replication::KeyFetch,
         },
         commit,
         demand::is_wanted,
@@ -36,9 +43,10 @@ use crate::{
         },
         proxy::turn::Turn,
     },
-    telemetry::metrics::upstream::FetchReason,
+    telemetry::metrics::upstream::{CallOutcome, FetchReason},
     upstream::{
-        Upstream, cause,
+        FetchFailed, Upstream,
+        cause::{self, Causes},
         http::reverse::{is_copy, key},
     },
 };
@@ -49,7 +57,7 @@ struct RunningFlight<'a> {
     queue: &'a Arc<FetchQueue>,
     flight: &'a Arc<Flight>,
     cause: FetchCause,
-    /// True until the upstream has responded.
+    /// True until the upstream has responded or gone silent.
     has_slot: bool,
     has_called: bool,
 }
@@ -75,11 +83,9 @@ pub(super) async fn run(
         };
         flight.reporter.report(result.report);
         // Hold the slot meanwhile, so that an upstream that fails fast cannot fill the proposer's
-        // queue. No retry: if this is lost, the next leader merely fetches once too early.
-        if let Some(failure) = result.to_log
-            && let Err(error) = commit(&flight.replica, Op::CommitFetch(failure)).await
-        {
-            tracing::debug!(%error, "cannot replicate a fetch failure");
+        // queue.
+        if let Some(failure) = result.to_log {
+            replicate_failure(flight.replica.clone(), failure).await;
         }
     };
     // Shutdown also ends all flights this way.
@@ -185,7 +191,6 @@ impl RunningFlight<'_> {
             proxy: None,
             term: flight.term,
             started,
-            stale_after: None,
             is_probe: permit.is_probe(),
             stored: stored.as_ref(),
             live,
@@ -193,7 +198,7 @@ impl RunningFlight<'_> {
         self.fetch(&attempt, &matched, permit, &rules).await
     }
 
-    /// Calls the upstream, and records the result with the breaker and in the log or the overlay.
+    /// Calls the upstream. Its silence is a failure like any other, except that the call goes on.
     async fn fetch(
         &mut self,
         attempt: &FetchAttempt<'_>,
@@ -201,29 +206,99 @@ impl RunningFlight<'_> {
         permit: BreakerPermit<'_>,
         rules: &Rules,
     ) -> Option<FlightResult> {
-        let (flights, queue, flight) = (self.flights, self.queue, self.flight);
-        let began = flights.node.clock.monotonic();
-        let (result, causes) = cause::capture(Box::pin(attempt.call(matched))).await;
-        let fault = result.as_ref().err().copied();
-        let took = flights.node.clock.monotonic().saturating_sub(began);
-        if let Some(observation) = Observation::of_call(fault.as_ref(), took) {
-            flights
-                .breakers
-                .observe(&flight.key, attempt.policy, None, observation);
+        let clock = &attempt.node.clock;
+        let began = clock.monotonic();
+        let elapsed = || clock.monotonic().saturating_sub(began);
+        let silence = CancellationToken::new();
+        let mut call = pin!(cause::capture(Box::pin(attempt.call(matched, &silence))));
+        let ended = tokio::select! {
+            biased;
+            ended = &mut call => Some(ended),
+            () = silence.cancelled() => None,
+        };
+        if let Some((result, causes)) = ended {
+            self.record_health(attempt, result.as_ref().err(), &causes, elapsed(), permit);
+            return self
+                .conclude(attempt, matched, (result, causes), began, rules)
+                .await;
         }
-        if let Some(verdict) = permit.finish(fault.as_ref(), &causes, flight.replica.now()) {
-            flights.breakers.replicate_verdict(queue, verdict);
+        let (timeout, causes) = (FetchFailed::from(FailureClass::Timeout), Causes::default());
+        self.queue
+            .metrics
+            .called(CallOutcome::Failed(&timeout), elapsed());
+        self.record_health(attempt, Some(&timeout), &causes, elapsed(), permit);
+        let failure = self.conclude(attempt, matched, (Err(timeout), causes), began, rules);
+        let failure = Box::pin(failure).await?;
+        self.go_on_late(failure);
+        let (result, causes) = call.await;
+        if !result.as_ref().is_err_and(indicates_outage) {
+            let answered = Observation::Answered(elapsed());
+            self.flights
+                .breakers
+                .observe(&self.flight.key, attempt.policy, None, answered);
+        }
+        Box::pin(self.conclude(attempt, matched, (result, causes), began, rules)).await
+    }
+
+    /// Tells the breaker how a call has ended.
+    fn record_health(
+        &self,
+        attempt: &FetchAttempt<'_>,
+        fault: Option<&FetchFailed>,
+        causes: &Causes,
+        took: Duration,
+        permit: BreakerPermit<'_>,
+    ) {
+        let (breakers, flight) = (&self.flights.breakers, self.flight);
+        if let Some(observation) = Observation::of_call(fault, took) {
+            breakers.observe(&flight.key, attempt.policy, None, observation);
+        }
+        if let Some(verdict) = permit.finish(fault, causes, flight.replica.now()) {
+            breakers.replicate_verdict(self.queue, verdict);
         }
         if flight.term == NO_TERM {
-            flights.node.metrics.failover_fetched(result.is_ok());
+            attempt.node.metrics.failover_fetched(fault.is_none());
         }
+    }
+
+    /// Gives the waiters the failure, and makes way for a successor.
+    fn go_on_late(&mut self, failure: FlightResult) {
+        let (flights, flight) = (self.flights, self.flight);
+        flight.reporter.report(failure.report);
+        if let Some(failure) = failure.to_log {
+            let replicate = replicate_failure(flight.replica.clone(), failure);
+            flights.node.spawn("replicate failure", replicate);
+        }
+        self.has_slot = false;
+        flights.run_flights(self.queue, self.queue.set_late(flight, self.cause));
+        self.request_successor();
+    }
+
+    /// Records the result of the call that started at `began`, in the log or the overlay.
+    async fn conclude(
+        &mut self,
+        attempt: &FetchAttempt<'_>,
+        matched: &Matched<'_>,
+        (result, causes): (Result<CallResult, FetchFailed>, Causes),
+        began: Duration,
+        rules: &Rules,
+    ) -> Option<FlightResult> {
+        let (flights, queue, flight) = (self.flights, self.queue, self.flight);
         // Readers that joined after a reload must not get the old source's response.
         if attempt.is_redefined() {
             flight.set_overtaken();
             return None;
         }
+        if !result.as_ref().is_err_and(indicates_outage) && !queue.claim_response(flight) {
+            return pending().await;
+        }
         let response = match result {
             Ok(response) => response,
+            // Its silence has been counted, and an outage that has held a call for so long may be over.
+            Err(failed) if flight.is_late() && indicates_outage(&failed) => {
+                hold_if_requested(&flights.node, queue, &failed, None).await;
+                return None;
+            }
             Err(failed) => {
                 hold_if_requested(&flights.node, queue, &failed, None).await;
                 let denial =
@@ -268,6 +343,20 @@ impl RunningFlight<'_> {
         }
     }
 
+    /// Requests another flight for the requests that this one has not served.
+    fn request_successor(&self) {
+        let (flights, key) = (self.flights, &self.flight.key);
+        match self.flight.take_unserved_need() {
+            Some(Need::Newest) => flights.refetch_changed(key),
+            Some(_) => flights.request_refresh(key, FetchCause::Requested),
+            None if !self.flight.is_overtaken() => {}
+            None if self.flight.is_always => flights.request_refresh(key, FetchCause::Always),
+            // Otherwise invalidations of its tag would keep refreshing a key that has no readers.
+            None if self.cause == FetchCause::Repeat => {}
+            None => flights.request_refresh(key, FetchCause::Repeat),
+        }
+    }
+
     /// Releases the slot: the commit that follows puts no load on the upstream.
     fn release_slot(&mut self) {
         if std::mem::take(&mut self.has_slot) {
@@ -283,17 +372,16 @@ impl Drop for RunningFlight<'_> {
             cause: self.cause,
             has_called: self.has_called,
         });
-        let (flights, key) = (self.flights, &self.flight.key);
-        flights.run_flights(self.queue, self.queue.leave(self.flight, slot));
-        match self.flight.unserved_need() {
-            Some(Need::Newest) => flights.refetch_changed(key),
-            Some(_) => flights.request_refresh(key, FetchCause::Requested),
-            None if !self.flight.is_overtaken() => {}
-            None if self.flight.is_always => flights.request_refresh(key, FetchCause::Always),
-            // Otherwise invalidations of its tag would keep refreshing a key that has no readers.
-            None if self.cause == FetchCause::Repeat => {}
-            None => flights.request_refresh(key, FetchCause::Repeat),
-        }
+        let ready = self.queue.leave(self.flight, slot);
+        self.flights.run_flights(self.queue, ready);
+        self.request_successor();
+    }
+}
+
+/// Does not retry: if the failure is lost, the next leader merely fetches once too early.
+async fn replicate_failure(replica: Arc<Replica>, failure: CommitFetch) {
+    if let Err(error) = commit(&replica, Op::CommitFetch(failure)).await {
+        tracing::debug!(%error, "cannot replicate a fetch failure");
     }
 }
 

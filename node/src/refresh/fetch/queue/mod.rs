@@ -1,5 +1,5 @@
 //! The flights of one upstream on this node: at most one per key and term, each holding a slot or
-//! waiting for one.
+//! waiting for one, and the `late` ones.
 //!
 //! A flight that ends frees its slot for the next. A queued flight for a miss is cancelled when its
 //! last waiter leaves. When a refresh is refused or dropped, the queue records its due time so that
@@ -9,6 +9,7 @@ mod backlog;
 mod collector;
 mod congestion;
 mod gaps;
+mod late;
 mod reservation;
 mod slots;
 #[cfg(test)]
@@ -38,6 +39,7 @@ pub(crate) use self::{
 use self::{
     collector::RefreshCollector,
     gaps::NotificationGaps,
+    late::LateFlight,
     reservation::ReservationState,
     slots::{SlotAdmission, Slots},
 };
@@ -206,6 +208,8 @@ pub(crate) struct Flight {
     started: AtomicU64,
     /// The revision of its commit, or 0.
     committed: AtomicU64,
+    /// Its silence has been reported as a timeout, and its call goes on.
+    is_late: AtomicBool,
     /// Its call probes an upstream whose breaker is half open.
     is_probe: AtomicBool,
     pub(in crate::refresh) reporter: ProgressReporter,
@@ -229,6 +233,8 @@ pub(crate) struct ReadyFlight {
 struct FlightTable {
     access_times: Arc<AccessTimes>,
     by_key: HashMap<Key, KeyClaim>,
+    /// The oldest is first. The upstream bounds their number.
+    late: HashMap<Key, Vec<LateFlight>>,
     /// The queued calls that are no flights, each with the signal that grants its slot.
     tickets: HashMap<Key, oneshot::Sender<()>>,
     slots: Slots,
@@ -271,6 +277,7 @@ impl FetchQueue {
             flights: Mutex::new(FlightTable {
                 access_times,
                 by_key: HashMap::new(),
+                late: HashMap::new(),
                 tickets: HashMap::new(),
                 slots: Slots::default(),
                 passed_over: HashMap::new(),
@@ -479,6 +486,9 @@ impl FetchQueue {
             if flights.has(flight) {
                 flights.by_key.remove(&flight.key);
             }
+            if flight.is_late() {
+                flights.remove_late(flight);
+            }
             if let Some(slot) = slot {
                 flights.release(slot);
             }
@@ -494,10 +504,13 @@ impl FetchQueue {
         let mut flights = self.flights.lock();
         let ended =
             |flight: &&Arc<Flight>| flight.replica.shard() == shard && Some(flight.term) != term;
-        let ended = flights.all().filter(ended);
-        let keys: Vec<Key> = ended.map(|flight| flight.key.clone()).collect();
-        for key in keys {
-            flights.end(&key, &FetchOutcome::NotLeading);
+        let ended: Vec<_> = flights.all().filter(ended).cloned().collect();
+        for flight in ended {
+            if flights.has(&flight) {
+                flights.end(&flight.key, &FetchOutcome::NotLeading);
+            } else {
+                flight.cancel();
+            }
         }
         self.count(&flights);
     }
@@ -530,7 +543,7 @@ impl FetchQueue {
         let flights = self.flights.lock();
         UpstreamBacklog {
             upstream: self.upstream.to_string(),
-            flights_running: flights.slots.running(),
+            flights_running: flights.slots.running() + flights.late.values().flatten().count(),
             flights_waiting: flights.slots.waiting(),
             readers_waiting: READERS_MAX.saturating_sub(self.readers.available_permits()),
             first_end,
@@ -576,7 +589,7 @@ impl FetchQueue {
 
     fn count(&self, flights: &FlightTable) {
         self.count.store(
-            (flights.by_key.len() + flights.tickets.len()) as u64,
+            (flights.by_key.len() + flights.late.len() + flights.tickets.len()) as u64,
             Ordering::Relaxed,
         );
     }
@@ -588,7 +601,8 @@ impl FlightTable {
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<Flight>> {
-        self.by_key.values().map(|claim| &claim.flight)
+        let late = self.late.values().flatten().map(|late| &late.flight);
+        self.by_key.values().map(|claim| &claim.flight).chain(late)
     }
 
     fn has_room(&self) -> bool {
@@ -725,6 +739,7 @@ impl Flight {
             is_notified: AtomicBool::new(false),
             started: AtomicU64::new(Revision::MAX),
             committed: AtomicU64::new(0),
+            is_late: AtomicBool::new(false),
             is_probe: AtomicBool::new(false),
             reporter: ProgressReporter::default(),
             stop: Notify::new(),
@@ -758,11 +773,16 @@ impl Flight {
     /// Cancels the flight with `outcome`.
     pub(crate) fn end(&self, outcome: FetchOutcome) {
         self.reporter.report(outcome);
+        self.cancel();
+    }
+
+    /// Cancels the flight without an outcome, so that its waiters start over.
+    fn cancel(&self) {
         self.reporter.ended();
         self.stop.notify_one();
     }
 
-    /// Resolves once `end` has been called, even if that was earlier. Resolves only once.
+    /// Resolves once the flight is cancelled, even if that was earlier. Resolves only once.
     pub(crate) async fn ended(&self) {
         self.stop.notified().await;
     }
@@ -816,12 +836,12 @@ impl Flight {
         started
     }
 
-    /// Returns what the requests since the start of the attempt need. The key may have changed since.
-    pub(crate) fn unserved_need(&self) -> Option<Need> {
-        if self.is_notified.load(Ordering::Relaxed) {
+    /// Takes what the requests since the start of the attempt need. The key may have changed since.
+    pub(crate) fn take_unserved_need(&self) -> Option<Need> {
+        let is_wanted_again = self.is_wanted_again.swap(false, Ordering::Relaxed);
+        if self.is_notified.swap(false, Ordering::Relaxed) {
             return Some(Need::Newest);
         }
-        let is_wanted_again = self.is_wanted_again.load(Ordering::Relaxed);
         is_wanted_again.then_some(Need::IfDue)
     }
 

@@ -196,7 +196,8 @@ impl ChangeListener {
             return false;
         };
         // Check the flight first: it may be about to store the old value.
-        let is_in_flight = self.queues.in_flight_since(key, policy).is_some();
+        let is_in_flight = self.queues.in_flight_since(key, policy).is_some()
+            || self.queues.get(upstream).has_late(key);
         if !is_in_flight && matches!(replica.peek(key).await, Ok(None)) {
             return true;
         }

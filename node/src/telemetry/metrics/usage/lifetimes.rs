@@ -1,7 +1,8 @@
 //! Finds the endpoints that deserve a lifetime, among those that a proxy fetches for every read.
 //!
-//! The node that calls the origin simulates a cache with each candidate lifetime. It keeps only hashes of the
-//! responses, in a table of fixed size. A collision counts as a miss, so it can only understate a saving.
+//! Each node simulates a cache with each candidate lifetime for its own calls. It keeps only hashes of the responses,
+//! in a table of fixed size. A collision counts as a miss, as does a response that only another node has, so the
+//! simulation can only understate a saving.
 
 use std::{
     cmp::Reverse,

@@ -450,6 +450,7 @@ fn request(auth: &OAuth2, secret: Option<&str>) -> Result<OriginRequest, Invalid
     }
     Ok(OriginRequest {
         raw_target: None,
+        tunnel: None,
         method: Method::POST,
         url: auth.token_url.clone(),
         headers,

@@ -195,6 +195,7 @@ impl AssumedRole {
             method: Method::POST,
             url: self.identity.sts_url.clone(),
             raw_target: None,
+            tunnel: None,
             headers,
             body: body.into(),
         })

@@ -24,6 +24,14 @@ pub enum BodyReport {
     Error,
 }
 
+/// Returns a body without its content coding, unless that fails or is too much work for an async thread.
+pub fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
+    const DECODED_BYTES_MAX: u64 = 256 << 10;
+    Coding::of(headers)?
+        .decode(body.clone(), DECODED_BYTES_MAX)
+        .ok()
+}
+
 impl Http {
     /// Returns whether `fail_if` needs each whole body.
     pub fn checks_bodies(&self) -> bool {

@@ -13,7 +13,7 @@ use http::{
 };
 use url::Position;
 
-use super::{Identity, OriginBody, fields, judged_status, links};
+use super::{Identity, OriginBody, Tunnel, fields, judged_status, links};
 use crate::{
     FetchFailed,
     http::{
@@ -45,6 +45,8 @@ pub struct OriginCall<'a> {
     pub is_slow: bool,
     /// The region whose endpoints come first, in place of this node's.
     pub region: Option<&'a str>,
+    /// Another node through which the call can reach the origin.
+    pub tunnel: Option<Tunnel>,
 }
 
 /// Decides when a call may try again.
@@ -184,6 +186,7 @@ impl Http {
             self.request_below(place, &call.target, headers, call.identity)?;
         request.method = call.method.clone();
         request.body = call.body.clone();
+        request.tunnel = call.tunnel.clone();
         let (client, auth) = self.client_of(call.identity);
         // Without the query, which may hold a secret.
         let source = self.source(&base[..Position::AfterPath]);

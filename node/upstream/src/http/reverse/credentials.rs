@@ -84,7 +84,7 @@ pub struct ConfiguredCredentials {
     secret_names: Vec<HeaderName>,
     parameters: Vec<(String, String)>,
     /// A proxy's base URLs, with the secrets of their queries.
-    pub(super) urls: Vec<Result<Url, Refused>>,
+    pub(in crate::http) urls: Vec<Result<Url, Refused>>,
 }
 
 impl ConfiguredCredentials {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use holdfast_proto::limits::TAG_BYTES_MAX;
 use http::header::{self, AsHeaderName, HeaderMap, HeaderName, HeaderValue};
 use smallvec::SmallVec;
 
@@ -24,6 +25,20 @@ pub fn tags(headers: &HeaderMap) -> Vec<String> {
     tags.sort_unstable();
     tags.dedup();
     tags
+}
+
+/// Returns whether an entry with room for `count_max` tags can hold all of a response's.
+pub fn tags_fit(headers: &HeaderMap, count_max: usize) -> bool {
+    let tags = tags(headers);
+    tags.len() <= count_max && tags.iter().all(|tag| tag.len() <= TAG_BYTES_MAX)
+}
+
+/// Returns as many of a response's tags as an entry with room for `count_max` can hold.
+pub(super) fn fitting_tags(headers: &HeaderMap, count_max: usize) -> Vec<String> {
+    let tags = tags(headers).into_iter();
+    tags.filter(|tag| tag.len() <= TAG_BYTES_MAX)
+        .take(count_max)
+        .collect()
 }
 
 /// Returns whether a request asks the origin to take it for another method.

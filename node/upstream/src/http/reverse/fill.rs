@@ -8,7 +8,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::{
     CallerCredentials, OriginResponse, ProxyRequest, StoreRules, StoredResponse,
-    caller::SEAL_BYTES, fields, incidental, message::entry_type,
+    caller::SEAL_BYTES, fields, incidental, is_challenge, message::entry_type,
 };
 use crate::{
     CacheDirectives, Content, Fetched, Value,
@@ -99,6 +99,13 @@ impl Fill<'_> {
             request: self.request.encode_stored(),
             ..response.clone()
         };
+        if is_challenge(response.status, &response.headers) {
+            // The rest may be reserved for one caller, and no client needs it to send its credential.
+            response.headers = fields::end_to_end(response.headers, |name| {
+                name == header::WWW_AUTHENTICATE || name == header::DATE
+            });
+            response.body = Bytes::new();
+        }
         if !self.request.is_head {
             response.headers.remove(header::CONTENT_LENGTH);
         }
@@ -130,7 +137,7 @@ impl Fill<'_> {
             fetched.said = caching;
             fetched.validators = self.validators(headers);
         }
-        fetched.said.tags = fields::tags(headers);
+        fetched.said.tags = fields::fitting_tags(headers, self.rules.tags_max);
         if self.request.is_private() {
             freshness::make_private(&mut directives, headers);
         }

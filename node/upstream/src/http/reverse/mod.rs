@@ -29,7 +29,7 @@ use url::Url;
 pub(super) use self::credentials::ConfiguredCredentials;
 pub use self::{
     body_links::may_be_text,
-    body_report::BodyReport,
+    body_report::{BodyReport, decode_small},
     call::{CallKind, OriginCall, OriginResponse},
     caller::CallerCredentials,
     credentials::{identifies_caller, split_query},
@@ -42,11 +42,15 @@ pub use self::{
     origin_body::{BodyStream, OriginBody, READ_AHEAD_BYTES},
     variants::{KnownVaries, selection_for},
     verdict::{
-        Fallback, Previous, Restriction, StoreRules, Verdict, is_answer, judged_status, withdraws,
+        Fallback, Previous, Restriction, StoreRules, Verdict, is_answer, is_challenge,
+        judged_status, withdraws,
     },
 };
-pub use super::upload::Upload;
 use super::{Http, refused, request::OriginRequest};
+pub use super::{
+    tunnel::{ByteStream, Tunnel, TunnelPeer},
+    upload::{CallerState, Upload},
+};
 pub use crate::bodies::BodyPermit;
 use crate::{FetchFailed, template::Refused};
 
@@ -59,6 +63,16 @@ pub enum Identity {
 }
 
 impl Http {
+    /// Returns whether a request names no user to the origin. A cookie or other state does not count.
+    pub fn is_anonymous(&self, caller: Option<&CallerCredentials>) -> bool {
+        let credentials = &self.credentials;
+        self.auth.is_none()
+            && !credentials
+                .headers
+                .contains_key(http::header::AUTHORIZATION)
+            && caller.is_none_or(|caller| !credentials.are_replaced_by(caller, |_| false))
+    }
+
     /// Builds a GET of `target` below the base URL at `place`, and returns that URL with it.
     fn request_below(
         &self,
@@ -88,6 +102,7 @@ impl Http {
             method: Method::GET,
             url: url.ok_or_else(|| refused(Refused::Url))?,
             raw_target: (!is_signed).then_some(target),
+            tunnel: None,
             headers,
             body: Bytes::new(),
         };

@@ -1,6 +1,6 @@
 //! The body of an origin's response, read as it arrives.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -15,6 +15,7 @@ use crate::{
         CompleteBody,
         client::{Client, is_unexpected_eof},
         connection::Connection,
+        stream::SMALL_READ_BYTES,
         upload::RunningUpload,
     },
 };
@@ -22,12 +23,25 @@ use crate::{
 /// The most that is read ahead. It is less than a connection's own buffer, so it needs no budget.
 pub const READ_AHEAD_BYTES: usize = 64 << 10;
 
+/// Smaller chunks that follow each other within the delay are merged, because each costs its readers a wake-up and
+/// a write. One that follows a pause, as an event does, is not delayed.
+const MERGED_BYTES: usize = 16 << 10;
+const MERGE_DELAY: Duration = Duration::from_millis(1);
+
+/// A relay's large reads take this much: hyper's largest buffer, once filling and once being sent.
+const LARGE_READS_BYTES: usize = 1 << 20;
+/// Large reads would save a shorter body little.
+const LARGE_READS_AFTER_BYTES: usize = 256 << 10;
+/// A relay releases its reservation if the origin pauses for this long, so that an idle stream holds none.
+const LARGE_READS_PAUSE: Duration = Duration::from_millis(250);
+
 /// The chunks of a body. An error breaks the body off, so that no caller takes a part for the whole.
 pub type BodyStream = BoxStream<'static, Result<Bytes, FetchFailed>>;
 
 /// A body that returns its connection to the pool when it ends.
 pub struct OriginBody {
-    buffered: VecDeque<Bytes>,
+    /// A copy, because a chunk keeps the connection's whole buffer alive.
+    buffered: Vec<u8>,
     body: CompleteBody,
     /// `None` once the origin has sent all of it.
     connection: Option<Connection>,
@@ -38,8 +52,23 @@ pub struct OriginBody {
     is_close_delimited: bool,
     /// Many servers close TLS without `close_notify`. JSON shows by itself whether it is complete.
     allows_abrupt_end: bool,
-    /// Why reading ahead has failed.
+    /// The failure that follows `buffered`.
     failure: Option<FetchFailed>,
+}
+
+/// A body on its way to one reader.
+struct BodyRelay<R> {
+    origin: OriginBody,
+    reserve: Box<dyn Fn(usize) -> Option<R> + Send>,
+    /// Allows large reads.
+    reservation: Option<Arc<R>>,
+    sent_bytes: usize,
+}
+
+/// A chunk that keeps its relay's reservation until it has been sent.
+struct ReservedChunk<R> {
+    chunk: Bytes,
+    _reservation: Arc<R>,
 }
 
 impl OriginBody {
@@ -51,7 +80,7 @@ impl OriginBody {
         idle_timeout: Duration,
     ) -> Self {
         let mut new = Self {
-            buffered: VecDeque::new(),
+            buffered: Vec::new(),
             length: body.size_hint().exact(),
             body,
             connection: Some(connection),
@@ -91,56 +120,86 @@ impl OriginBody {
         if self.connection.is_some() || self.failure.is_some() {
             return None;
         }
-        let chunks = Vec::from(std::mem::take(&mut self.buffered));
-        // A copy, because a chunk keeps the connection's whole buffer alive.
-        Some(chunks.concat().into())
+        Some(std::mem::take(&mut self.buffered).into())
     }
 
     /// Returns the next chunk, or `None` at the end. Trailers are dropped. Cancelling this loses nothing.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, FetchFailed> {
-        match (self.buffered.pop_front(), self.failure) {
-            (Some(chunk), _) => Ok(Some(chunk)),
-            (None, Some(failed)) => Err(failed),
-            (None, None) => self.receive().await,
+        if self.buffered.is_empty() {
+            if let Some(failed) = self.failure {
+                return Err(failed);
+            }
+            let merges_until = self.client.clock.monotonic() + MERGE_DELAY;
+            let received = tokio::time::timeout(self.idle_timeout, self.receive()).await;
+            let Some(chunk) = received.map_err(|_| FailureClass::Timeout)?? else {
+                return Ok(None);
+            };
+            if chunk.len() >= MERGED_BYTES / 4 || self.client.clock.monotonic() >= merges_until {
+                return Ok(Some(chunk));
+            }
+            self.buffered.extend_from_slice(&chunk);
+            let _ = tokio::time::timeout(MERGE_DELAY, self.buffer_up_to(MERGED_BYTES)).await;
         }
+        Ok(Some(std::mem::take(&mut self.buffered).into()))
     }
 
     /// Puts back the chunk that was returned last.
     pub fn unread(&mut self, chunk: Bytes) {
-        self.buffered.push_front(chunk);
+        self.buffered = chunk.into();
     }
 
-    pub fn into_stream(self) -> BodyStream {
-        let next = async |mut body: Self| Ok(body.chunk().await?.map(|chunk| (chunk, body)));
-        stream::try_unfold(self, next).boxed()
+    /// Streams the body at its reader's pace. It is read in small parts, unless `reserve` grants the bytes for
+    /// large ones. It never waits for that, so no reader delays another.
+    pub fn into_stream<R: Send + Sync + 'static>(
+        self,
+        reserve: impl Fn(usize) -> Option<R> + Send + 'static,
+    ) -> BodyStream {
+        let relay = BodyRelay {
+            origin: self,
+            reserve: Box::new(reserve),
+            reservation: None,
+            sent_bytes: 0,
+        };
+        stream::try_unfold(relay, BodyRelay::next).boxed()
     }
 
     /// Buffers a small body, or the start of a large one. Cancelling this loses nothing.
     pub(super) async fn read_ahead(&mut self) -> Result<(), FetchFailed> {
-        let mut bytes = 0;
-        while bytes < READ_AHEAD_BYTES {
-            let received = self.receive().await;
-            self.failure = received.as_ref().err().copied();
-            let Some(chunk) = received? else { break };
-            bytes += chunk.len();
-            self.buffered.push_back(chunk);
+        while self.connection.is_some() && self.buffered.len() < READ_AHEAD_BYTES {
+            let more = self.buffered.len() + 1;
+            let read = tokio::time::timeout(self.idle_timeout, self.buffer_up_to(more)).await;
+            if read.is_err() {
+                self.failure = Some(FailureClass::Timeout.into());
+            }
+            if let Some(failed) = self.failure {
+                return Err(failed);
+            }
         }
         // Only the format shows whether the end of the connection has cut such a body.
         if self.is_close_delimited
             && self.connection.is_none()
-            && body::is_truncated_json(&self.buffered.make_contiguous().concat())
+            && body::is_truncated_json(&self.buffered)
         {
             return Err(FailureClass::Incomplete.into());
         }
         Ok(())
     }
 
+    /// Reads until `bytes` are buffered, or the body ends or fails.
+    async fn buffer_up_to(&mut self, bytes: usize) {
+        while self.buffered.len() < bytes {
+            let received = self.receive().await;
+            self.failure = received.as_ref().err().copied();
+            let Ok(Some(chunk)) = received else { break };
+            self.buffered.extend_from_slice(&chunk);
+        }
+    }
+
     async fn receive(&mut self) -> Result<Option<Bytes>, FetchFailed> {
         if self.connection.is_none() {
             return Ok(None);
         }
-        let frame = tokio::time::timeout(self.idle_timeout, self.body.frame()).await;
-        let data = match frame.map_err(|_| FailureClass::Timeout)?.transpose() {
+        let data = match self.body.frame().await.transpose() {
             Ok(frame) => frame.and_then(|frame| frame.into_data().ok()),
             Err(error) if self.allows_abrupt_end && is_unexpected_eof(&error) => None,
             Err(error) => return Err(self.client.body_failed(error)),
@@ -154,6 +213,7 @@ impl OriginBody {
         let Some(connection) = self.connection.take_if(|_| has_ended) else {
             return;
         };
+        connection.set_small_reads(false);
         let Some(upload) = self.upload.take() else {
             return self.client.keep(connection);
         };
@@ -163,5 +223,49 @@ impl OriginBody {
                 client.keep(connection);
             }
         });
+    }
+}
+
+impl<R: Send + Sync + 'static> BodyRelay<R> {
+    async fn next(mut self) -> Result<Option<(Bytes, Self)>, FetchFailed> {
+        let Some(mut chunk) = self.receive().await? else {
+            return Ok(None);
+        };
+        self.sent_bytes = self.sent_bytes.saturating_add(chunk.len());
+        let fills_reads = chunk.len() > SMALL_READ_BYTES * 3 / 4;
+        if self.reservation.is_none() && fills_reads && self.sent_bytes > LARGE_READS_AFTER_BYTES {
+            self.reservation = (self.reserve)(LARGE_READS_BYTES).map(Arc::new);
+        }
+        if let Some(_reservation) = self.reservation.clone() {
+            chunk = Bytes::from_owner(ReservedChunk {
+                chunk,
+                _reservation,
+            });
+        }
+        Ok(Some((chunk, self)))
+    }
+
+    async fn receive(&mut self) -> Result<Option<Bytes>, FetchFailed> {
+        if self.reservation.is_some() {
+            self.set_small_reads(false);
+            if let Ok(chunk) = tokio::time::timeout(LARGE_READS_PAUSE, self.origin.chunk()).await {
+                return chunk;
+            }
+            self.reservation = None;
+        }
+        self.set_small_reads(true);
+        self.origin.chunk().await
+    }
+
+    fn set_small_reads(&self, are_small: bool) {
+        if let Some(connection) = &self.origin.connection {
+            connection.set_small_reads(are_small);
+        }
+    }
+}
+
+impl<R> AsRef<[u8]> for ReservedChunk<R> {
+    fn as_ref(&self) -> &[u8] {
+        &self.chunk
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use holdfast_proto::limits::TAG_BYTES_MAX;
 use http::{
     StatusCode,
     header::{self, HeaderMap, HeaderName},
@@ -68,6 +67,8 @@ pub struct StoreRules<'a> {
     pub withdraw_on: &'a [StatusCode],
     /// The entry belongs to one caller.
     pub is_private_cache: bool,
+    /// The origin gets no credential that identifies a user. See [`Http::is_anonymous`](crate::http::Http::is_anonymous).
+    pub is_anonymous: bool,
     /// The request has the caller's own range or validators.
     pub is_narrowed: bool,
     /// The request asks for a range of items, so a 206 is a complete response.
@@ -146,6 +147,14 @@ impl StoreRules<'_> {
         times: ExchangeTimes,
     ) -> Verdict {
         let status = judged_status(status, headers);
+        // Without the challenge, git would never send the request whose response is stored.
+        if self.is_anonymous
+            && is_challenge(status, headers)
+            && self.fallback.keeps(None)
+            && !self.previous.is_good()
+        {
+            return Verdict::Copy;
+        }
         if withdraws(status, self.withdraw_on, self.is_private_cache) {
             return match self.previous {
                 Previous::Absent => Verdict::Fail,
@@ -160,13 +169,12 @@ impl StoreRules<'_> {
         if self.is_failure(status, lifetime > Some(Duration::ZERO)) {
             return Verdict::Fail;
         }
-        // Without one of its tags, a response would outlive that tag's invalidation.
-        let tags = fields::tags(headers);
-        if tags.len() > self.tags_max || tags.iter().any(|tag| tag.len() > TAG_BYTES_MAX) {
-            return Verdict::Withdraw;
-        }
         let restriction = Restriction::of(headers, self.honours_origin, self.is_private_cache);
-        if restriction.is_none() && self.is_cacheable(status, headers, lifetime.is_some()) {
+        // Without one of its tags, a response would be reused after that tag's invalidation.
+        if restriction.is_none()
+            && self.is_cacheable(status, headers, lifetime.is_some())
+            && fields::tags_fit(headers, self.tags_max)
+        {
             Verdict::Store
         } else if self.fallback.keeps(restriction) && is_answer(status) {
             Verdict::Copy
@@ -233,11 +241,17 @@ pub fn is_answer(status: StatusCode) -> bool {
     matches!(status.as_u16(), 200..400 | 404 | 410)
 }
 
+/// Returns whether a response asks the client to repeat its request with a credential.
+pub fn is_challenge(status: StatusCode, headers: &HeaderMap) -> bool {
+    status == StatusCode::UNAUTHORIZED && headers.contains_key(header::WWW_AUTHENTICATE)
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Verdict::*, *};
 
     const RULES: StoreRules<'_> = StoreRules {
+        is_anonymous: true,
         is_narrowed: false,
         is_item_range: false,
         is_graphql: false,
@@ -283,7 +297,10 @@ mod tests {
             ),
             (200, "set-cookie: a=b", [Withdraw, Withdraw, Copy]),
             (200, "vary: *", [Withdraw, Withdraw, Copy]),
-            (200, "cache-tag: a, b, c", [Withdraw; 3]),
+            (200, "cache-tag: a, b", [Store; 3]),
+            (200, "cache-tag: a, b, c", [Withdraw, Copy, Copy]),
+            (401, "www-authenticate: Basic", [Fail, Copy, Copy]),
+            (401, "", [Fail; 3]),
             (400, "cache-control: private, max-age=9", [Withdraw; 3]),
             (400, "", [Fail; 3]),
             (503, "cache-control: max-age=9", [Fail; 3]),
@@ -306,6 +323,31 @@ mod tests {
             let found = [Previous::Absent, Previous::Other, Previous::Success]
                 .map(|previous| verdict(StoreRules { previous, ..RULES }, status, field));
             assert_eq!(found, expected, "{status} {field}");
+        }
+    }
+
+    #[test]
+    fn challenge_is_kept_only_for_an_anonymous_request_without_a_good_response() {
+        for (is_anonymous, is_private_cache, previous, expected) in [
+            (true, false, Previous::Other, Copy),
+            (true, true, Previous::Other, Copy),
+            (true, false, Previous::Success, Fail),
+            (true, true, Previous::Success, Withdraw),
+            (false, false, Previous::Absent, Fail),
+            (false, true, Previous::Other, Withdraw),
+        ] {
+            let rules = StoreRules {
+                is_anonymous,
+                is_private_cache,
+                previous,
+                fallback: Fallback::Public,
+                ..RULES
+            };
+            assert_eq!(
+                verdict(rules, 401, "www-authenticate: Basic"),
+                expected,
+                "{is_anonymous} {is_private_cache} {previous:?}"
+            );
         }
     }
 

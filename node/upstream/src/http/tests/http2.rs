@@ -143,7 +143,7 @@ async fn many_fetches_share_one_connection() {
 async fn full_connection_delays_no_fetch() {
     let origin = Http2::start(&[Way::Hold; STREAMS_MAX]).await;
     let http = origin.client(&[], Secrets::default());
-    let mut held = futures::stream::FuturesUnordered::new();
+    let mut held = FuturesUnordered::new();
     for streams in 1..=STREAMS_MAX as u64 {
         held.push(fetch(&http));
         while origin.counts().1 < streams {

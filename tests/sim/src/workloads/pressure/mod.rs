@@ -22,7 +22,7 @@ use crate::world::{FaultKind, Setup, Workload, World};
 const DURATION: Duration = Duration::from_secs(36);
 /// After a change of leader, an election, the followers' reports and the overdue refreshes take this long.
 const SETTLING: Duration = Duration::from_secs(3);
-/// The default `hard_timeout` and `fetch_timeout`.
+/// The default `hard_timeout`, and how long a call may be silent before it counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(4);
 /// Covers the messages and commits of one read.
 const OVERHEAD: Duration = Duration::from_millis(150);

@@ -10,13 +10,14 @@ use futures::{
     stream::BoxStream,
 };
 use holdfast_node::upstream::{
-    CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent, Value,
+    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent,
+    Value,
 };
 use holdfast_proto::{Key, v1::FailureClass};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{TIMEOUT, ms};
+use super::ms;
 use crate::world::{Setup, World};
 
 #[derive(Debug, Clone)]
@@ -125,7 +126,7 @@ impl Origin {
                 })
             }
             Some((_, Breakage::Hangs)) => {
-                sleep(TIMEOUT).await;
+                sleep(Bounds::default().time_limit()).await;
                 Err(FailureClass::Timeout.into())
             }
             None => {

@@ -204,6 +204,10 @@ impl OriginClient {
 }
 
 impl Source for OriginClient {
+    fn has_own_timeout(&self) -> bool {
+        true
+    }
+
     fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, Result<Fetched, FetchFailed>> {
         Box::pin(async move {
             let key = String::from_utf8_lossy(params.key.as_bytes());

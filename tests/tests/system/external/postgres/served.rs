@@ -213,3 +213,20 @@ fn read_all(directory: &Path, read: &mut Vec<String>) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs postgres"]
+async fn slow_query_is_stored_after_its_reader_has_left() -> anyhow::Result<()> {
+    let database =
+        Database::with("CREATE TABLE users (id int); INSERT INTO users VALUES (1)").await?;
+    let query = "query: \"SELECT id FROM users, pg_sleep(6) WHERE id = $1\"";
+    let cluster = database.cluster(query, "", ", ttl: 1h").await?;
+    let client = cluster.client(0);
+    ensure!(client.get("user/1").await.is_err());
+    until("the row is stored", async || {
+        let inspected = client.inspect("user/1").await;
+        inspected.is_ok_and(|inspected| inspected.entry.is_some())
+    })
+    .await?;
+    cluster.stop().await
+}

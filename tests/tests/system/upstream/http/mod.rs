@@ -46,6 +46,7 @@ pub(crate) fn spec(url: &str) -> HttpSpec {
     HttpSpec {
         bounds: Bounds {
             fetch_timeout: PATIENT,
+            late_timeout: None,
             max_body_bytes: 1 << 20,
             ..Bounds::default()
         },
@@ -918,6 +919,7 @@ async fn fetch_fails_over_to_the_next_url() {
         endpoints: vec![url(&near).into(), url(&far).into()],
         bounds: Bounds {
             fetch_timeout: Duration::from_secs(2),
+            late_timeout: None,
             ..Bounds::default()
         },
         ..HttpSpec::new(url(&near))

@@ -2,6 +2,7 @@
 //! the operator's status views and controls.
 
 mod breaker;
+mod late;
 mod status;
 
 use std::time::Duration;

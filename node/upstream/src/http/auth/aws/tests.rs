@@ -35,6 +35,7 @@ fn get(url: &str) -> OriginRequest {
         method: Method::GET,
         url: url.parse().unwrap(),
         raw_target: None,
+        tunnel: None,
         headers: Default::default(),
         body: Default::default(),
     }

@@ -252,12 +252,18 @@ impl Checker<'_> {
     /// Returns whether a fetch has failed while the upstream's last answer is "not found". Its readers get that
     /// answer, in place of the denied value.
     fn repeats_denial(&self, fetch: &Fetch) -> bool {
+        // Without a leader, a node learns only what was committed up to its revision.
+        let is_known = |other: &Fetch| {
+            fetch.role != Role::Failover
+                || other.node == fetch.node
+                || other.revision < fetch.revision
+        };
         let mut earlier = self
             .history
             .fetches
             .iter()
             .rev()
-            .filter(|other| other.start < fetch.start);
+            .filter(|other| other.start < fetch.start && is_known(other));
         let last = earlier.find(|other| other.response != Response::Failed);
         fetch.response == Response::Failed
             && self.profile.demotes_denied_values()

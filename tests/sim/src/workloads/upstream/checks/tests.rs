@@ -68,6 +68,14 @@ fn check(edit: impl FnOnce(&mut KeyHistory)) -> Result<(), String> {
 }
 
 fn check_with(commit: Duration, edit: impl FnOnce(&mut KeyHistory)) -> Result<(), String> {
+    check_under(PROFILES[0], commit, edit)
+}
+
+fn check_under(
+    profile: Profile,
+    commit: Duration,
+    edit: impl FnOnce(&mut KeyHistory),
+) -> Result<(), String> {
     let mut history = history();
     edit(&mut history);
     let tolerance = Tolerance {
@@ -77,7 +85,7 @@ fn check_with(commit: Duration, edit: impl FnOnce(&mut KeyHistory)) -> Result<()
         unstored_reply: ms(25),
     };
     let checker = Checker {
-        profile: PROFILES[0],
+        profile,
         history: &history,
         tolerance: &|_, _| tolerance,
     };
@@ -152,6 +160,43 @@ fn overlay_value_is_stored_only_as_stale() {
         answer.ttl_ms = Some(-100);
     });
     assert_eq!(handed_back, Ok(()));
+}
+
+#[test]
+fn cut_off_node_repeats_a_denial_only_until_it_can_know_better() {
+    let profile = PROFILES.into_iter().find(Profile::demotes_denied_values);
+    let check = |role, revision| {
+        check_under(profile.unwrap(), ms(50), |history| {
+            let value = history.fetches[0].clone();
+            let fetch = |node, role, revision, at, response| Fetch {
+                node,
+                role,
+                revision,
+                start: ms(at),
+                end: Some(ms(at)),
+                commit_end: Some(ms(at)),
+                response,
+                ..value.clone()
+            };
+            history.fetches = vec![
+                fetch(1, Role::Leader { term: 1 }, 1, 100, Response::NotFound),
+                fetch(0, Role::Leader { term: 2 }, 1, 300, Response::Value(VALUE)),
+                fetch(1, role, revision, 800, Response::Failed),
+            ];
+            let answer = Answer {
+                state: State::Negative.into(),
+                ttl_ms: Some(0),
+                ..Answer::default()
+            };
+            history.reads[0].applied = revision;
+            history.reads[0].is_failing_over = role == Role::Failover;
+            history.reads[0].result = Ok((answer, revision));
+        })
+    };
+    assert_eq!(check(Role::Failover, 1), Ok(()));
+    for rejected in [check(Role::Failover, 2), check(Role::Leader { term: 3 }, 1)] {
+        assert!(rejected.unwrap_err().contains("needs a new value"));
+    }
 }
 
 #[test]

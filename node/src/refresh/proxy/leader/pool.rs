@@ -11,7 +11,7 @@ use std::{
 
 use holdfast_proto::{
     ShardId,
-    peer::{CallOriginRequest, CallOriginResponse},
+    peer::{CallOriginRequest, CallOriginResponse, call_origin_request::Request},
 };
 use holdfast_raft::Leader;
 use parking_lot::Mutex;
@@ -31,9 +31,11 @@ pub(in crate::refresh::proxy) struct StreamPool {
 }
 
 /// An open stream to a shard's leader.
-pub(in crate::refresh::proxy) struct PeerStream {
+pub(super) struct PeerStream {
     pub(super) requests: mpsc::Sender<CallOriginRequest>,
     pub(super) responses: Streaming<CallOriginResponse>,
+    /// The reply to a report of progress may still be on its way when the call sends its next request.
+    pub(super) replies_due: usize,
     pub(super) shard: ShardId,
     pub(super) leader: Leader,
     /// On the monotonic clock.
@@ -64,7 +66,7 @@ impl StreamPool {
         }
     }
 
-    /// Keeps a stream whose request has been answered in full.
+    /// Keeps a stream whose call has ended.
     pub(super) fn put(&self, stream: Box<PeerStream>) {
         let mut idle = self.idle.lock();
         let streams = idle.entry(stream.shard).or_default();
@@ -78,6 +80,21 @@ impl StreamPool {
             connection: self.open.fetch_add(1, Ordering::Relaxed) / STREAMS_PER_CONNECTION,
             open: self.open.clone(),
         }
+    }
+}
+
+impl PeerStream {
+    /// Returns the request if the stream has closed, or the leader does not read it.
+    pub(super) fn try_send(&mut self, request: Request) -> Result<(), Option<Box<Request>>> {
+        let is_release = matches!(request, Request::Progress(progress) if !progress.keeps_claim && !progress.keeps_turn);
+        let message = CallOriginRequest {
+            header: None,
+            request: Some(request),
+        };
+        let sent = self.requests.try_send(message);
+        sent.map_err(|unsent| unsent.into_inner().request.map(Box::new))?;
+        self.replies_due += usize::from(!is_release);
+        Ok(())
     }
 }
 

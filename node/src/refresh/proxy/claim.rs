@@ -1,0 +1,294 @@
+//! Gets a call the right to start: its claim and its turn, and with them the key's entry and the way to the origin.
+
+use std::time::Duration;
+
+use holdfast_proto::{
+    peer::{
+        Claim, ProxiedReply,
+        call_origin_request::Request,
+        claim::{Kind, Turn as TurnKind},
+    },
+    timeline::Millis,
+};
+
+use super::{
+    OriginCalls,
+    call::{CallOrder, Purpose},
+    decide::route::{self, CallSite, ClaimNeed, Endpoint, LeaderPlace, Prospect},
+    entry::{KeyEntry, KeyRules},
+    leader::{LeaderLink, Patience, known_entry, tunnel_peer},
+    table::{Outcome, SharedCall},
+    turn::{Turn, cause_of},
+};
+use crate::{
+    policy::proxy::FetchFrom,
+    refresh::{BRIEF_WAIT, breaker::outage::Observation},
+    upstream::http::reverse::Tunnel,
+};
+
+/// The longest that a call waits for an election.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// A call's right to start.
+pub(super) struct Grant {
+    pub(super) link: LeaderLink,
+    /// The revision and the log time of the node that has granted it.
+    pub(super) revision: u64,
+    pub(super) log_time: Millis,
+    pub(super) entry: Option<KeyEntry>,
+    pub(super) way: OriginWay,
+}
+
+/// How a call reaches the origin.
+pub(super) struct OriginWay {
+    /// The region whose endpoint comes first, in place of this node's.
+    pub(super) region: Option<String>,
+    /// The region that has taken a write to the key's path, as the leader knows it.
+    pub(super) written_in: Option<String>,
+    pub(super) tunnel: Option<Tunnel>,
+}
+
+impl OriginCalls {
+    /// Waits until a call may start. Returns its outcome if it is not to be made.
+    pub(super) async fn claim(
+        &self,
+        order: &CallOrder,
+        mut turn: Option<Turn>,
+        rules: &KeyRules<'_>,
+    ) -> Result<Grant, Outcome> {
+        let CallOrder {
+            listed,
+            shard,
+            planned,
+            ..
+        } = order;
+        let key = &listed.key;
+        let (mut kind, turn_kind) = order.purpose.claim(rules);
+        let site = self.site_of(order, turn_kind, rules).await;
+        let need = route::claim_need(&site);
+        let stamp = KeyEntry::stamp_of(planned.as_ref());
+        listed.call.publish(|progress| progress.is_claiming = true);
+        loop {
+            let claim = Claim {
+                known: Some(known_entry(key, stamp, !shard.is_held)),
+                kind: kind.into(),
+                turn: turn_kind.into(),
+            };
+            let on_wait = |awaits_call| self.note_wait(&listed.call, awaits_call, rules);
+            let (mut link, reply) = self
+                .send_claim(order, claim, need, turn.take(), &on_wait)
+                .await
+                .ok_or(Outcome::Unavailable)?;
+            if reply.fault.is_some() || reply.is_needless {
+                link.recycle();
+            }
+            if let Some(fault) = reply.fault {
+                return Err(Outcome::Failed(fault.into(), None));
+            }
+            let sent = LeaderLink::receive_entry(self, key, shard, &reply);
+            let entry = match shard.held() {
+                Some(replica) => {
+                    if reply.is_needless && sent.is_none() {
+                        let _ = replica
+                            .wait_for_revision(reply.applied, &replica.deadline(BRIEF_WAIT))
+                            .await;
+                    }
+                    self.entry(key, replica, rules).await
+                }
+                None if reply.entry.is_some() => sent,
+                None => planned.clone().map(|entry| KeyEntry {
+                    read_at: reply.now_ms,
+                    ..entry
+                }),
+            };
+            if let Some(backoff) = &reply.backoff
+                && self.learn_backoff(key, backoff, rules).await
+            {
+                link.end();
+                let found = entry.filter(|_| !shard.is_held).map(Box::new);
+                return Err(Outcome::Needless {
+                    found,
+                    has_waited: false,
+                });
+            }
+            if !reply.is_needless {
+                if !reply.has_waited {
+                    on_wait(false);
+                }
+                return Ok(Grant {
+                    link,
+                    revision: reply.applied,
+                    log_time: reply.now_ms,
+                    entry,
+                    way: self.way_of(order, &site, reply.written_in, rules),
+                });
+            }
+            if KeyEntry::stamp_of(entry.as_ref()) != stamp {
+                let since = listed.call.progress().awaits_call_since;
+                if reply.has_waited
+                    && entry
+                        .as_ref()
+                        .is_some_and(|entry| !entry.view.is_invalidated())
+                {
+                    let now = self.node().clock.monotonic();
+                    let answered = Observation::Answered(now - since.unwrap_or(now));
+                    self.flights.breakers.observe(
+                        key,
+                        rules.policy,
+                        Some(&listed.call.request),
+                        answered,
+                    );
+                }
+                let found = entry.filter(|_| !shard.is_held).map(Box::new);
+                return Err(Outcome::Needless {
+                    found,
+                    has_waited: reply.has_waited,
+                });
+            }
+            // This replica lags, or has a fill that the leader lacks.
+            kind = Kind::Forced;
+        }
+    }
+
+    /// Sends a claim to the leader, or else has this node grant it.
+    async fn send_claim(
+        &self,
+        order: &CallOrder,
+        claim: Claim,
+        need: ClaimNeed,
+        turn: Option<Turn>,
+        on_wait: &(dyn Fn(bool) + Sync),
+    ) -> Option<(LeaderLink, ProxiedReply)> {
+        let shard = &order.shard;
+        let request = Request::Claim(claim);
+        let patience = if need == ClaimNeed::Required {
+            Patience::Long
+        } else {
+            Patience::Brief
+        };
+        let deadline = self.node().clock.deadline(ELECTION_WAIT_MAX);
+        // A refresh has its turn on this node.
+        while need != ClaimNeed::None
+            && turn.is_none()
+            && shard.leader_place(self.node()) != LeaderPlace::Here
+        {
+            let mut link = LeaderLink::default();
+            if let Some(reply) =
+                Box::pin(link.ask_leader(self, shard, request.clone(), patience, on_wait)).await
+            {
+                return Some((link, reply));
+            }
+            let route = self.node().replicas.route_to(shard.id)?;
+            if need == ClaimNeed::Advisory || deadline.has_passed() || route.cut_off_for().is_some()
+            {
+                break;
+            }
+            route.next_leader(&deadline).await;
+        }
+        on_wait(false);
+        let mut link = LeaderLink::here(self, shard.held()?, turn);
+        let reply = Box::pin(link.ask_here(request, on_wait)).await?;
+        Some((link, reply))
+    }
+
+    /// Lets a call's readers count the wait for another node's call as time that the origin has had.
+    fn note_wait(&self, call: &SharedCall, awaits_call: bool, rules: &KeyRules<'_>) {
+        let now = self.node().clock.monotonic();
+        let known = call.progress().awaits_call_since;
+        let since = awaits_call.then(|| known.unwrap_or(now));
+        let is_silent = since.is_some_and(|since| now >= since + rules.http.fetch_timeout());
+        if since != known || is_silent != call.progress().is_silent {
+            call.publish(|progress| {
+                progress.awaits_call_since = since;
+                progress.is_silent = is_silent;
+            });
+        }
+        if is_silent {
+            call.settled.cancel();
+        }
+    }
+
+    async fn site_of(&self, order: &CallOrder, turn: TurnKind, rules: &KeyRules<'_>) -> CallSite {
+        let CallOrder { listed, shard, .. } = order;
+        let limits = rules.proxy.limits;
+        let queue = self.flights.queues.get(&rules.policy.upstream);
+        let leader = shard.leader_place(self.node());
+        let mut regions = rules.http.regions().peekable();
+        // One URL may lead to the nearest region by itself.
+        let has_regions = regions.peek().is_some();
+        let has_local_endpoint = regions.any(|region| region.is_local)
+            || (!has_regions && limits.fetch_from == Some(FetchFrom::Region));
+        CallSite {
+            leader,
+            prospect: order.purpose.prospect(),
+            holds_shard: shard.is_held,
+            restricts_calls: limits.restrict_calls(),
+            fetch_from: limits.fetch_from,
+            lacks_turn: leader == LeaderPlace::Near
+                && cause_of(turn).is_some_and(|cause| !queue.has_slot_for(cause)),
+            has_local_endpoint,
+            may_have_missed_write: has_regions
+                && shard.is_held
+                && self
+                    .may_have_missed_write(&listed.key, &shard.replica)
+                    .await,
+        }
+    }
+
+    fn way_of(
+        &self,
+        order: &CallOrder,
+        site: &CallSite,
+        written_in: String,
+        rules: &KeyRules<'_>,
+    ) -> OriginWay {
+        let endpoint = route::endpoint(site);
+        let leader = order
+            .shard
+            .leader(self.node())
+            .filter(|leader| !leader.is_self);
+        let peer = leader.zip(self.node().replicas.peers());
+        let member = peer.as_ref().filter(|_| endpoint != Endpoint::Nearest);
+        OriginWay {
+            region: member.and_then(|(leader, peers)| Some(peers.member(leader.id)?.region)),
+            written_in: Some(written_in).filter(|region| !region.is_empty()),
+            tunnel: peer.map(|(leader, peers)| Tunnel {
+                peer: tunnel_peer(peers, leader, order.shard.id, &rules.policy.upstream),
+                is_preferred: endpoint == Endpoint::ThroughLeader,
+            }),
+        }
+    }
+}
+
+impl Purpose {
+    pub(super) fn prospect(self) -> Prospect {
+        match self {
+            Self::Read { prospect, .. } => prospect,
+            Self::Refresh(..) => Prospect::Reusable,
+        }
+    }
+
+    /// Returns the kinds of the call's claim and turn.
+    fn claim(self, rules: &KeyRules<'_>) -> (Kind, TurnKind) {
+        let Self::Read {
+            prospect,
+            is_forced,
+            falls_back,
+            ..
+        } = self
+        else {
+            return (Kind::Forced, TurnKind::Unspecified);
+        };
+        let kind = match prospect {
+            Prospect::Reusable if is_forced => Kind::Forced,
+            Prospect::Reusable => Kind::Shared,
+            Prospect::Unreusable | Prospect::Private => Kind::Unspecified,
+        };
+        let turn = match prospect {
+            Prospect::Private if !rules.proxy.limits.restrict_calls() => TurnKind::Unqueued,
+            _ if falls_back => TurnKind::Revalidation,
+            _ => TurnKind::Miss,
+        };
+        (kind, turn)
+    }
+}
