@@ -10,15 +10,13 @@ use futures::future::join_all;
 use holdfast_proto::{
     Key, ShardId,
     peer::{Lifetime, command::Op, commit_fetch},
+    timeline::Millis,
 };
 use holdfast_raft::{Clock, Deadline, Replica, WriteError, task::request_span};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use crate::{
-    policy::millis,
-    refresh::{COMMIT_TIMEOUT, CommitResult, NodeContext, commit},
-};
+use crate::refresh::{COMMIT_TIMEOUT, CommitResult, NodeContext, commit};
 
 /// How long a refresh waits for others.
 pub(in crate::refresh) const GROUP_DELAY: Duration = Duration::from_millis(25);
@@ -43,8 +41,8 @@ pub(in crate::refresh) enum Urgency {
 
 struct GroupedCommit {
     op: Op,
-    /// The monotonic time at which it joined the group.
-    added_at: Duration,
+    /// The log time at which it joined the group.
+    added_at: Millis,
     /// Gets `None` if a newer fill replaces the commit.
     done: oneshot::Sender<Option<CommitResult>>,
 }
@@ -72,8 +70,8 @@ impl CommitGroups {
         op: Op,
         urgency: Urgency,
     ) -> Option<CommitResult> {
-        let added_at = node.clock.monotonic();
-        let due = self.due(replica.shard(), urgency, added_at);
+        let added_at = replica.now();
+        let due = self.due(replica.shard(), urgency, node.clock.monotonic());
         // A recorded trace shows its own commit.
         let may_group = op.encoded_len() <= COMMAND_BYTES_MAX && request_span().is_none();
         let Some(due) = due.filter(|_| may_group) else {
@@ -89,7 +87,7 @@ impl CommitGroups {
                 until_due(&replica, &clock, due).await;
                 let mut batches = Vec::new();
                 for batch in groups.take(replica.shard()) {
-                    batches.push(write(&replica, batch, &clock, &deadline));
+                    batches.push(write(&replica, batch, &deadline));
                 }
                 stop.run_until_cancelled(join_all(batches)).await;
             });
@@ -209,7 +207,8 @@ impl GroupedCommit {
     }
 
     /// Counts the wait in the group as part of the fetch, or the value would seem younger than it is.
-    fn count_wait(&mut self, now: Duration) {
+    /// Log time may run slow. By another clock, the fetch would seem to precede the read that caused it.
+    fn count_wait(&mut self, now: Millis) {
         let Op::CommitFetch(commit) = &mut self.op else {
             return;
         };
@@ -219,7 +218,7 @@ impl GroupedCommit {
             Some(commit_fetch::Result::NotFound(new)) => (&mut new.took_ms, &mut new.lifetime),
             _ => return,
         };
-        let waited_ms = millis(now.saturating_sub(self.added_at));
+        let waited_ms = now.saturating_sub(self.added_at);
         *took_ms = took_ms.saturating_add(waited_ms);
         if let Some(Lifetime {
             min_refresh_interval_ms: interval @ 1..,
@@ -247,8 +246,8 @@ async fn until_due(replica: &Replica, clock: &Clock, mut due: watch::Receiver<Du
     }
 }
 
-async fn write(replica: &Replica, batch: Vec<GroupedCommit>, clock: &Clock, deadline: &Deadline) {
-    let now = clock.monotonic();
+async fn write(replica: &Replica, batch: Vec<GroupedCommit>, deadline: &Deadline) {
+    let now = replica.now();
     let mut commands = Vec::with_capacity(batch.len());
     let mut senders = Vec::with_capacity(batch.len());
     for mut commit in batch {
@@ -267,6 +266,7 @@ mod tests {
     use holdfast_proto::peer::{CommitFetch, Fetched, Revalidated};
 
     use super::*;
+    use crate::policy::millis;
 
     fn revalidation(took_ms: u64) -> commit_fetch::Result {
         commit_fetch::Result::Revalidated(Revalidated {
@@ -290,7 +290,7 @@ mod tests {
             result: Some(result),
             ..CommitFetch::default()
         });
-        let added_at = Duration::from_secs(1);
+        let added_at = 1_000;
         (GroupedCommit { op, added_at, done }, outcome)
     }
 
@@ -298,7 +298,7 @@ mod tests {
     fn wait_in_the_group_counts_as_part_of_the_fetch() {
         for result in [revalidation, new_value] {
             let mut commit = commit_of(result(30)).0;
-            commit.count_wait(Duration::from_secs(3));
+            commit.count_wait(3_000);
             assert_eq!(commit.op, commit_of(result(2_030)).0.op);
         }
     }
