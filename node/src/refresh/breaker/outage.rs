@@ -30,6 +30,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64, xxh3_64_with_seed};
 
 use super::{
+    failures::Failure,
     health::{BRIEF_WAIT, Silence, indicates_outage},
     later,
     spot_check::SpotCheck,
@@ -110,9 +111,14 @@ impl Observation {
 
     /// Classifies the leader's report on a fetch, which a follower asked for at `began` and got after `took`.
     pub(crate) fn of_report(report: &FetchReport, began: Millis, took: Duration) -> Option<Self> {
-        let FetchOutcome::Failed(failure) = &report.outcome else {
-            return report.times.map(|_| Self::Answered(took));
-        };
+        match &report.outcome {
+            FetchOutcome::Failed(failure) => Self::of_failure(failure, began, took),
+            _ => report.times.map(|_| Self::Answered(took)),
+        }
+    }
+
+    /// Classifies the failure of another node's call, for which this node has waited from `began` for `took`.
+    pub(crate) fn of_failure(failure: &Failure, began: Millis, took: Duration) -> Option<Self> {
         let failed = FetchFailed {
             status: failure.status,
             ..failure.class.into()

@@ -17,7 +17,7 @@ use super::{
     decide::route::{self, CallSite, ClaimNeed, Endpoint, LeaderPlace, Prospect},
     entry::{KeyEntry, KeyRules},
     leader::{LeaderLink, Patience, known_entry, tunnel_peer},
-    table::{Outcome, SharedCall},
+    table::{ListedCall, Outcome, SharedCall},
     turn::{Turn, cause_of},
 };
 use crate::{
@@ -101,6 +101,9 @@ impl OriginCalls {
                     ..entry
                 }),
             };
+            if let Some(entry) = entry.as_ref().filter(|_| reply.has_waited) {
+                self.observe_other_call(order, entry, rules);
+            }
             if let Some(backoff) = &reply.backoff
                 && self.learn_backoff(key, backoff, rules).await
             {
@@ -124,21 +127,6 @@ impl OriginCalls {
                 });
             }
             if KeyEntry::stamp_of(entry.as_ref()) != stamp {
-                let since = listed.call.progress().awaits_call_since;
-                if reply.has_waited
-                    && entry
-                        .as_ref()
-                        .is_some_and(|entry| !entry.view.is_invalidated())
-                {
-                    let now = self.node().clock.monotonic();
-                    let answered = Observation::Answered(now - since.unwrap_or(now));
-                    self.flights.breakers.observe(
-                        key,
-                        rules.policy,
-                        Some(&listed.call.request),
-                        answered,
-                    );
-                }
                 let found = entry.filter(|_| !shard.is_held).map(Box::new);
                 return Err(Outcome::Needless {
                     found,
@@ -147,6 +135,27 @@ impl OriginCalls {
             }
             // This replica lags, or has a fill that the leader lacks.
             kind = Kind::Forced;
+        }
+    }
+
+    /// Learns the origin's health from the entry that another node's call has left behind. That call may have
+    /// stored a response or a failure.
+    fn observe_other_call(&self, order: &CallOrder, entry: &KeyEntry, rules: &KeyRules<'_>) {
+        let ListedCall { key, call, .. } = &order.listed;
+        let now = self.node().clock.monotonic();
+        let waited = now - call.progress().awaits_call_since.unwrap_or(now);
+        let began = order.planned.as_ref().map_or(0, |entry| entry.read_at);
+        let gate = &self.flights.queues.get(&rules.policy.upstream).gate;
+        let is_refilled = KeyEntry::stamp_of(Some(entry))
+            != KeyEntry::stamp_of(order.planned.as_ref())
+            && !entry.view.is_invalidated();
+        let observation = match gate.failures.last(key, Some(&entry.view)) {
+            Some(failure) => Observation::of_failure(&failure, began, waited),
+            None => is_refilled.then_some(Observation::Answered(waited)),
+        };
+        if let Some(observation) = observation {
+            let breakers = &self.flights.breakers;
+            breakers.observe(key, rules.policy, Some(&call.request), observation);
         }
     }
 
