@@ -162,6 +162,8 @@ def test_fetch_from_leader_opens_the_connection_there(tmp_path):
         assert call(regions.far.proxy_port, "/a").body == b"first"
         [connection] = regions.endpoints[HOME].connections
         assert regions.nodes[regions.network.caller(connection)] == regions.voters[0]
+        assert [call(regions.far.proxy_port, f"/a?{number}").body for number in range(2)] == [b"first"] * 2
+        assert regions.reads("/a") == [HOME] * 3
 
 
 def test_retry_after_holds_the_misses_of_all_nodes(start, own_api):

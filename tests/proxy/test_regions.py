@@ -65,11 +65,10 @@ def test_home_miss_serves_the_far_region(from_region):
 @pytest.mark.parametrize(
     "upstream",
     [
-        {"fetch_from": "leader"},
         {"fetch_from": "region", "rate_limit": "100/s"},
         {"fetch_from": "region", "max_concurrent": 8},
     ],
-    ids=["leader", "rate_limit", "max_concurrent"],
+    ids=["rate_limit", "max_concurrent"],
 )
 def test_settings_that_keep_misses_in_the_leaders_region(tmp_path, upstream):
     with two_regions(tmp_path, upstream=upstream) as regions:
