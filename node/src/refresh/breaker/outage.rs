@@ -87,6 +87,7 @@ pub(crate) struct Outages {
 struct Extent {
     /// The values with which each feature has failed.
     values: [SmallVec<u64, VARIETY_TO_REFUSE>; FEATURES],
+    first_at: Millis,
     last_began_at: Millis,
     last_at: Millis,
     longest_wait: Duration,
@@ -253,12 +254,15 @@ impl Outages {
         };
         match observation {
             Observation::Answered(took) => {
-                let is_disproved = |old: &Arc<Extent>| is_alike(old) && !old.is_old(now);
-                if self.failing.load().as_ref().is_some_and(is_disproved) {
-                    self.answered_at.store(now, Ordering::Relaxed);
+                // A slow call from before the failures or the hang does not show that they are over.
+                if let Some(failing) = self.failing.load().as_ref()
+                    && now >= after(failing.first_at, millis(took))
+                {
+                    if is_alike(failing) && !failing.is_old(now) {
+                        self.answered_at.store(now, Ordering::Relaxed);
+                    }
+                    end(&self.failing);
                 }
-                end(&self.failing);
-                // A slow call from before the hang does not show that it is over.
                 let is_earlier = |silent: &Arc<Extent>| {
                     after(now, millis(silent.longest_wait)) < after(silent.last_at, millis(took))
                 };
@@ -280,7 +284,10 @@ impl Outages {
 impl Extent {
     fn with(old: Option<&Self>, request: &RequestFeatures, waited: Duration, now: Millis) -> Self {
         let old = old.filter(|old| !old.is_old(now));
-        let mut extent = old.cloned().unwrap_or_default();
+        let mut extent = old.cloned().unwrap_or_else(|| Self {
+            first_at: now,
+            ..Self::default()
+        });
         for (values, value) in extent.values.iter_mut().zip(request.0) {
             if values.len() < VARIETY_TO_REFUSE {
                 values.extend(value.filter(|value| !values.contains(value)));
@@ -310,7 +317,6 @@ mod tests {
     use http::HeaderMap;
 
     use super::*;
-    use crate::refresh::Failure;
 
     const WAIT: Duration = Duration::from_secs(4);
     const WINDOW: Duration = Duration::from_secs(10);
@@ -360,6 +366,15 @@ mod tests {
         outages.record(Observation::TimedOut(WAIT), request, 10_000);
         let silence = outages.silence(request).unwrap();
         assert_eq!((silence.waited, silence.began_at), (WAIT, 7_000));
+    }
+
+    #[test]
+    fn only_a_call_that_began_after_the_failures_disproves_them() {
+        for (took, is_refused) in [(WAIT, true), (Duration::from_millis(NOW), false)] {
+            let outages = failing(|n| read(&format!("/users/{n}"), "a"));
+            outages.record(Observation::Answered(took), || read("/users/1", "a"), NOW);
+            assert_eq!(refuses(&outages, read("/users/2", "a")), is_refused);
+        }
     }
 
     #[test]
