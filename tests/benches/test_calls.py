@@ -63,8 +63,9 @@ def test_other_calls_fail_the_row(row: CallRow, message: str, settings: Settings
         side.connect(stack, 2, REQUESTS // 2)()
 
 
-def test_far_learner_pays_the_round_trip(settings: Settings) -> None:
-    [[name, p50, *_]] = regions.measure(replace(settings, rounds=1, seconds=1), regions.SCENARIOS[0])
+def test_call_through_a_far_leader_pays_the_round_trip(settings: Settings) -> None:
+    [scenario] = [one for one in regions.SCENARIOS if one.upstream.get("fetch_from") == "leader"]
+    [[name, p50, *_]] = regions.measure(replace(settings, rounds=1, seconds=1), scenario)
     assert name == HOLDFAST
     assert float(p50) > regions.ROUND_TRIP_MS / 2
 

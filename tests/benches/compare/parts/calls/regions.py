@@ -40,10 +40,16 @@ class Scenario:
 
 
 SCENARIOS = [
-    Scenario("Miss on a far learner", ROUND_TRIP_MS + 5, nodes=2, learners=1),
-    Scenario("Miss on a far learner, `fetch_from: region`", nodes=2, learners=1, upstream={"fetch_from": "region"}),
+    Scenario("Miss on a far learner", nodes=2, learners=1),
+    Scenario(
+        "Miss on a far learner, `fetch_from: leader`",
+        ROUND_TRIP_MS + 5,
+        nodes=2,
+        learners=1,
+        upstream={"fetch_from": "leader"},
+    ),
     Scenario("Miss on the leader of three regions", is_on_leader=True),
-    Scenario("Miss on a follower of three regions", ROUND_TRIP_MS + 5),
+    Scenario("Miss on a follower of three regions"),
     Scenario(f"Miss, syncs of {SYNC_MS} ms", has_slow_disks=True),
     Scenario(f"Refresh that gets a 304, syncs of {SYNC_MS} ms", row=ROWS["refresh-304"], has_slow_disks=True),
 ]
