@@ -6,5 +6,7 @@ pub(super) mod leader_check;
 pub(crate) mod outcome;
 pub(crate) mod queue;
 pub(super) mod queues;
+pub(super) mod table;
 mod tags;
+pub(super) mod turn;
 pub(crate) mod waiter;

@@ -17,13 +17,15 @@ use super::{
     fill::Call,
     leader::{LeaderLink, PROGRESS_INTERVAL},
     table::{ListedCall, Moment, Outcome},
-    turn::Turn,
 };
 use crate::{
     refresh::{
         BRIEF_WAIT, FetchOutcome, Need, OriginHealth,
         breaker::{gate::BreakerPermit, replication::KeyFetch},
-        fetch::queue::{Flight, FlightRequest},
+        fetch::{
+            queue::{Flight, FlightRequest},
+            turn::Turn,
+        },
     },
     telemetry::{
         metrics::{ProxyBudget, upstream::FetchReason},

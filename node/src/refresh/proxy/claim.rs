@@ -18,11 +18,11 @@ use super::{
     entry::{KeyEntry, KeyRules},
     leader::{LeaderLink, Patience, known_entry, tunnel_peer},
     table::{ListedCall, Outcome, SharedCall},
-    turn::{Turn, cause_of},
+    turn::cause_of,
 };
 use crate::{
     policy::proxy::FetchFrom,
-    refresh::{BRIEF_WAIT, breaker::outage::Observation},
+    refresh::{BRIEF_WAIT, breaker::outage::Observation, fetch::turn::Turn},
     upstream::http::reverse::Tunnel,
 };
 

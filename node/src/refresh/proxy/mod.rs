@@ -61,7 +61,7 @@ use self::{
     leader::{ClaimTable, StreamPool},
     readerless::ReaderlessBudgets,
     recent::RecentKeys,
-    table::CallTable,
+    table::ProxiedCalls,
 };
 pub(crate) use self::{
     leader::{CallOriginStream, TunnelStream},
@@ -73,7 +73,7 @@ pub(crate) use crate::policy::proxy::Disposition;
 
 /// This node's state for the keys of all proxies.
 pub(crate) struct ProxyState {
-    calls: CallTable,
+    calls: ProxiedCalls,
     /// The calls of all nodes, for the shards that this one leads.
     claims: ClaimTable,
     commits: RunningCommits,
@@ -104,7 +104,7 @@ pub(crate) struct OriginCalls {
 impl ProxyState {
     pub(super) fn new(clock: &holdfast_raft::Clock, memory_limit: usize) -> Self {
         Self {
-            calls: CallTable::default(),
+            calls: ProxiedCalls::default(),
             claims: ClaimTable::default(),
             commits: RunningCommits::default(),
             readerless: ReaderlessBudgets::new(memory_limit),

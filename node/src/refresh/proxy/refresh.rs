@@ -17,12 +17,14 @@ use super::{
     call::{CallOrder, Purpose},
     entry::{KeyRules, KeyShard},
     table::{Admission, Moment, Outcome, SharedCall},
-    turn::Turn,
     wait::is_unchanged,
 };
 use crate::{
     policy::rules::Rules,
-    refresh::{Failure, FetchOutcome, FetchReport, Need, commit, fetch::queue::Flight},
+    refresh::{
+        Failure, FetchOutcome, FetchReport, Need, commit,
+        fetch::{queue::Flight, turn::Turn},
+    },
     telemetry::metrics::upstream::FetchReason,
     upstream::http::reverse::{PostBody, ProxyRequest, StoredResponse, key},
 };

@@ -1,7 +1,6 @@
-//! The calls in flight on this node, by key, and the progress that their readers follow.
+//! Lists the proxies' calls on this node, and holds the progress that their readers follow.
 
 use std::{
-    collections::HashMap,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
@@ -19,7 +18,10 @@ use super::{
 };
 use crate::{
     access_times::own_key,
-    refresh::{FetchOutcome, FetchReport, PendingFill},
+    refresh::{
+        FetchOutcome, FetchReport, PendingFill,
+        fetch::table::{CallTable, TableCall},
+    },
     upstream::http::reverse::{ProxyRequest, StoredResponse},
 };
 
@@ -27,23 +29,18 @@ use crate::{
 const OVERLAP_MAX: usize = 4;
 
 #[derive(Default)]
-pub(super) struct CallTable(Mutex<Calls>);
+pub(super) struct ProxiedCalls(Mutex<Calls>);
 
 #[derive(Default)]
 struct Calls {
-    by_key: HashMap<Key, KeyCalls>,
+    table: CallTable<Arc<SharedCall>>,
     last_number: u64,
-}
-
-struct KeyCalls {
-    shard: ShardId,
-    /// In the order of their numbers.
-    calls: Vec<Arc<SharedCall>>,
 }
 
 /// One call to the origin.
 pub(super) struct SharedCall {
     pub(super) number: u64,
+    shard: ShardId,
     pub(super) request: ProxyRequest,
     /// The ID of the read that has sent the request, or 0.
     pub(super) read_id: u64,
@@ -138,19 +135,15 @@ pub(super) enum Admission {
     Joined(Arc<SharedCall>),
 }
 
-impl CallTable {
+impl ProxiedCalls {
     /// Returns the key's latest call that readers may wait for.
     pub(super) fn latest_shared(&self, key: &Key) -> Option<Arc<SharedCall>> {
-        self.0.lock().by_key.get(key)?.latest_shared().cloned()
+        self.0.lock().latest_shared(key).cloned()
     }
 
     /// Returns the key's calls.
     pub(super) fn of(&self, key: &Key) -> Vec<Arc<SharedCall>> {
-        let table = self.0.lock();
-        table
-            .by_key
-            .get(key)
-            .map_or_else(Vec::new, |known| known.calls.clone())
+        self.0.lock().table.of(key).to_vec()
     }
 
     /// Returns the call that has sent a read's own request, unless it has ended.
@@ -161,12 +154,7 @@ impl CallTable {
     }
 
     pub(super) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
-        let table = self.0.lock();
-        let keys = table.by_key.values().filter(|known| known.shard == shard);
-        let starts = keys
-            .flat_map(|known| &known.calls)
-            .filter_map(|call| call.start());
-        starts.map(|start| start.revision).min()
+        self.0.lock().table.oldest_start(shard)
     }
 }
 
@@ -180,28 +168,22 @@ impl ProxyState {
         read_id: u64,
         shared_after: Option<u64>,
     ) -> Admission {
-        let mut table = self.calls.0.lock();
-        let latest = table.by_key.get(key).and_then(KeyCalls::latest_shared);
-        if let Some((latest, known)) = latest.zip(shared_after)
+        let mut calls = self.calls.0.lock();
+        if let Some((latest, known)) = calls.latest_shared(key).zip(shared_after)
             && latest.number > known
         {
             return Admission::Joined(latest.clone());
         }
-        table.last_number += 1;
-        let number = table.last_number;
+        calls.last_number += 1;
         // A request's key is a slice of the whole message, which the call must not keep alive.
         let key = own_key(key).unwrap_or_else(|| key.clone());
-        let known = table.by_key.entry(key.clone());
-        let known = known.or_insert_with(|| KeyCalls {
-            shard,
-            calls: Vec::new(),
-        });
-        known.cancel_abandoned();
-        let mut unsettled = (known.calls.iter().rev())
+        calls.table.limit_silent(&key);
+        let mut unsettled = (calls.table.of(&key).iter().rev())
             .filter(|other| other.is_shared && !other.settled.is_cancelled());
         let predecessor = shared_after.and_then(|_| unsettled.nth(OVERLAP_MAX - 1));
         let call = Arc::new(SharedCall {
-            number,
+            number: calls.last_number,
+            shard,
             request: request.clone(),
             read_id,
             is_shared: shared_after.is_some(),
@@ -214,30 +196,39 @@ impl ProxyState {
         let listed = ListedCall {
             state: self.clone(),
             predecessor: predecessor.map(|other| other.settled.clone()),
-            key,
+            key: key.clone(),
             call: call.clone(),
         };
-        known.calls.push(call);
+        calls.table.add(key, call);
         Admission::Started(listed)
     }
 }
 
-impl KeyCalls {
-    fn latest_shared(&self) -> Option<&Arc<SharedCall>> {
-        self.calls.iter().rev().find(|call| call.is_shared)
+impl Calls {
+    fn latest_shared(&self, key: &Key) -> Option<&Arc<SharedCall>> {
+        self.table.of(key).iter().rfind(|call| call.is_shared)
+    }
+}
+
+impl TableCall for Arc<SharedCall> {
+    fn shard(&self) -> ShardId {
+        self.shard
     }
 
-    /// Ends the silent calls that have no readers, except the oldest. If the origin is only slow, that one
-    /// ends first. If it hangs, the newest shows when it has recovered.
-    fn cancel_abandoned(&self) {
-        let is_abandoned = |call: &&Arc<SharedCall>| {
-            let progress = call.progress.borrow();
-            progress.is_silent && progress.arriving.is_none() && !progress.is_committing
-        };
-        let abandoned = self.calls.iter().filter(is_abandoned).skip(1);
-        for call in abandoned.filter(|call| !call.has_readers()) {
-            call.cancelled.cancel();
-        }
+    fn started(&self) -> Option<Revision> {
+        self.start().map(|start| start.revision)
+    }
+
+    fn is_silent(&self) -> bool {
+        matches!(self.progress().stage(), CallStage::Silent)
+    }
+
+    fn has_readers(&self) -> bool {
+        SharedCall::has_readers(self)
+    }
+
+    fn cancel(&self) {
+        self.cancelled.cancel();
     }
 }
 
@@ -310,14 +301,8 @@ impl SharedCall {
 
 impl Drop for ListedCall {
     fn drop(&mut self) {
-        let mut table = self.state.calls.0.lock();
-        if let Some(known) = table.by_key.get_mut(&self.key) {
-            known.calls.retain(|call| call.number != self.call.number);
-            if known.calls.is_empty() {
-                table.by_key.remove(&self.key);
-            }
-        }
-        drop(table);
+        let is_own = |call: &Arc<SharedCall>| Arc::ptr_eq(call, &self.call);
+        self.state.calls.0.lock().table.remove(&self.key, is_own);
         self.call.settled.cancel();
         self.call.publish(|progress| {
             progress.outcome.get_or_insert(Outcome::Cancelled);

@@ -14,21 +14,15 @@ use crate::refresh::{
     fetch::{
         flight::PACE_EVERY,
         leader_check::{LeaderCheck, LeaderState},
-        queue::{HeldSlot, Ticket},
+        queue::Ticket,
+        turn::Turn,
     },
 };
 
-/// The right to make one call. Dropping it frees the call's slot.
-pub(in crate::refresh) struct Turn {
-    flights: Arc<Flights>,
-    queue: Arc<FetchQueue>,
-    /// `None` for a call that takes no slot, or has given it back.
-    slot: Option<HeldSlot>,
-}
-
 /// A place in the queue, which is given up on drop.
-struct QueuedTurn {
-    turn: Turn,
+struct QueuedTurn<'a> {
+    flights: &'a Arc<Flights>,
+    queue: &'a Arc<FetchQueue>,
     cause: FetchCause,
     ticket: Ticket,
 }
@@ -104,7 +98,8 @@ impl OriginCalls {
         let (ticket, ready) = queue.request_turn(rules.policy.rank(cause), patience);
         self.flights.start_ready(queue, ready);
         let mut queued = QueuedTurn {
-            turn: Turn::new(&self.flights, queue, None),
+            flights: &self.flights,
+            queue,
             cause,
             ticket,
         };
@@ -115,13 +110,7 @@ impl OriginCalls {
         loop {
             let finished = queue.finished_calls();
             match tokio::time::timeout(BRIEF_WAIT, &mut queued.ticket.granted).await {
-                Ok(Ok(())) => {
-                    let slot = HeldSlot {
-                        cause,
-                        has_called: false,
-                    };
-                    return Ok(Some(Turn::new(&self.flights, queue, Some(slot))));
-                }
+                Ok(Ok(())) => return Ok(Some(Turn::new(&self.flights, queue, Some(cause)))),
                 Ok(Err(_)) => return refused(),
                 Err(_) if limits.has_max_concurrent || queue.has_slot_for(cause) => {}
                 Err(_) if queue.finished_calls() == finished || yields_at.has_passed() => {
@@ -152,62 +141,11 @@ impl OriginCalls {
     }
 }
 
-impl Turn {
-    pub(in crate::refresh) fn new(
-        flights: &Arc<Flights>,
-        queue: &Arc<FetchQueue>,
-        slot: Option<HeldSlot>,
-    ) -> Self {
-        Self {
-            flights: flights.clone(),
-            queue: queue.clone(),
-            slot,
-        }
-    }
-
-    /// Takes the call that has been reserved for the slot. Returns false if none came in time.
-    pub(super) async fn begin_call(&mut self) -> bool {
-        let Some(slot) = &mut self.slot else {
-            return true;
-        };
-        slot.has_called = self.queue.take_call().await;
-        if slot.has_called {
-            self.queue.first_call_made();
-        }
-        slot.has_called
-    }
-
-    /// Returns whether other calls are waiting for a turn.
-    pub(super) fn is_contended(&self) -> bool {
-        self.queue.has_tickets()
-    }
-
-    /// Gives the slot back. Unlike the end of the turn, this does not show that the queue is moving.
-    pub(super) fn give_back(&mut self) {
-        if let Some(slot) = self.slot.take() {
-            self.flights
-                .start_ready(&self.queue, self.queue.end_turn(slot));
-        }
-    }
-}
-
-impl Drop for Turn {
+impl Drop for QueuedTurn<'_> {
     fn drop(&mut self) {
-        if self.slot.is_some() {
-            self.queue.note_finished_call();
-            self.give_back();
-        }
-    }
-}
-
-impl Drop for QueuedTurn {
-    fn drop(&mut self) {
-        self.turn.queue.withdraw_turn(&self.ticket);
+        self.queue.withdraw_turn(&self.ticket);
         if self.ticket.granted.try_recv().is_ok() {
-            self.turn.slot = Some(HeldSlot {
-                cause: self.cause,
-                has_called: false,
-            });
+            drop(Turn::new(self.flights, self.queue, Some(self.cause)));
         }
     }
 }

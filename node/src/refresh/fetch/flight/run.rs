@@ -39,9 +39,9 @@ use crate::{
         failover::NO_TERM,
         fetch::{
             outcome::{FetchOutcome, Need},
-            queue::{FetchCause, FetchQueue, Flight, HeldSlot},
+            queue::{FetchCause, FetchQueue, Flight},
+            turn::Turn,
         },
-        proxy::turn::Turn,
     },
     telemetry::metrics::upstream::{CallOutcome, FetchReason},
     upstream::{
@@ -57,9 +57,8 @@ struct RunningFlight<'a> {
     queue: &'a Arc<FetchQueue>,
     flight: &'a Arc<Flight>,
     cause: FetchCause,
-    /// True until the upstream has responded or gone silent.
-    has_slot: bool,
-    has_called: bool,
+    /// Has its slot until the upstream has responded or gone silent.
+    turn: Turn,
 }
 
 pub(super) async fn run(
@@ -73,8 +72,7 @@ pub(super) async fn run(
         queue: &queue,
         flight: &flight,
         cause,
-        has_slot: true,
-        has_called: false,
+        turn: Turn::new(&flights, &queue, Some(cause)),
     };
     queue.metrics.flight_started();
     let fetch = async {
@@ -148,11 +146,7 @@ impl RunningFlight<'_> {
             return Some(outcome.into());
         }
         if proxy.is_some() {
-            let slot = std::mem::take(&mut self.has_slot).then_some(HeldSlot {
-                cause: self.cause,
-                has_called: false,
-            });
-            let turn = Turn::new(flights, queue, slot);
+            let turn = std::mem::replace(&mut self.turn, Turn::new(flights, queue, None));
             let calls = flights.origin_calls();
             let refresh = calls.refresh(flight, &rules, self.reason(live), turn);
             return Some(Box::pin(refresh).await?.into());
@@ -169,13 +163,11 @@ impl RunningFlight<'_> {
             Ok(permit) => permit,
             Err(failure) => return Some(FetchOutcome::Failed(failure).into()),
         };
-        if !queue.take_call().await {
+        if !self.turn.begin_call().await {
             queue.give_back(flight);
             drop(permit);
             return Some(FetchOutcome::Overloaded.into());
         }
-        self.has_called = true;
-        queue.first_call_made();
         queue.metrics.fetch_began(self.reason(live));
         if need == Need::Newest {
             upstream.cut_backoff_short();
@@ -269,8 +261,8 @@ impl RunningFlight<'_> {
             let replicate = replicate_failure(flight.replica.clone(), failure);
             flights.node.spawn("replicate failure", replicate);
         }
-        self.has_slot = false;
-        flights.run_flights(self.queue, self.queue.set_late(flight, self.cause));
+        self.queue.set_late(flight);
+        self.turn.give_back();
         self.request_successor();
     }
 
@@ -316,7 +308,8 @@ impl RunningFlight<'_> {
             // Reserve before releasing the slot, so that an upstream that responds faster than a
             // quorum commits cannot fill the memory.
             _room = queue.reserve_commit_budget(response.bytes()).await;
-            self.release_slot();
+            // The commit puts no load on the upstream.
+            self.turn.give_back();
         }
         attempt.keep(flights, &response, responded_at, rules).await
     }
@@ -356,24 +349,12 @@ impl RunningFlight<'_> {
             None => flights.request_refresh(key, FetchCause::Repeat),
         }
     }
-
-    /// Releases the slot: the commit that follows puts no load on the upstream.
-    fn release_slot(&mut self) {
-        if std::mem::take(&mut self.has_slot) {
-            let ready = self.queue.release_slot(self.cause);
-            self.flights.run_flights(self.queue, ready);
-        }
-    }
 }
 
 impl Drop for RunningFlight<'_> {
     fn drop(&mut self) {
-        let slot = self.has_slot.then_some(HeldSlot {
-            cause: self.cause,
-            has_called: self.has_called,
-        });
-        let ready = self.queue.leave(self.flight, slot);
-        self.flights.run_flights(self.queue, ready);
+        self.queue.leave(self.flight);
+        self.turn.give_back();
         self.request_successor();
     }
 }

@@ -39,12 +39,12 @@ pub(crate) use self::{
 use self::{
     collector::RefreshCollector,
     gaps::NotificationGaps,
-    late::LateFlight,
     reservation::ReservationState,
     slots::{SlotAdmission, Slots},
 };
 use super::{
     outcome::{FetchOutcome, Need},
+    table::{CallTable, TableCall},
     waiter::{FetchWaiter, ProgressReporter},
 };
 use crate::{
@@ -217,13 +217,6 @@ pub(crate) struct Flight {
     stop: Notify,
 }
 
-/// A slot that a flight still holds when it ends.
-pub(crate) struct HeldSlot {
-    pub(crate) cause: FetchCause,
-    /// Whether the upstream was called.
-    pub(crate) has_called: bool,
-}
-
 /// A flight that has a slot.
 pub(crate) struct ReadyFlight {
     pub(crate) flight: Arc<Flight>,
@@ -232,9 +225,7 @@ pub(crate) struct ReadyFlight {
 
 struct FlightTable {
     access_times: Arc<AccessTimes>,
-    by_key: HashMap<Key, KeyClaim>,
-    /// The oldest is first. The upstream bounds their number.
-    late: HashMap<Key, Vec<LateFlight>>,
+    calls: CallTable<ListedFlight>,
     /// The queued calls that are no flights, each with the signal that grants its slot.
     tickets: HashMap<Key, oneshot::Sender<()>>,
     slots: Slots,
@@ -242,10 +233,18 @@ struct FlightTable {
     passed_over: HashMap<ShardId, Millis>,
 }
 
-/// A key's current flight.
-struct KeyClaim {
+struct ListedFlight {
     flight: Arc<Flight>,
-    _in_flight: StatusGuard<Duration>,
+    stage: FlightStage,
+}
+
+enum FlightStage {
+    /// Requests join it. A key has at most one such flight, and it is the newest.
+    Current { _in_flight: StatusGuard<Duration> },
+    /// Its silence has been reported as a timeout, and its call goes on.
+    Late,
+    /// It was late, has had its key's first response, and is storing that.
+    Won,
 }
 
 impl FetchQueue {
@@ -276,8 +275,7 @@ impl FetchQueue {
             finished_calls: AtomicU64::new(0),
             flights: Mutex::new(FlightTable {
                 access_times,
-                by_key: HashMap::new(),
-                late: HashMap::new(),
+                calls: CallTable::default(),
                 tickets: HashMap::new(),
                 slots: Slots::default(),
                 passed_over: HashMap::new(),
@@ -452,11 +450,6 @@ impl FetchQueue {
         }
     }
 
-    /// Releases a slot after the upstream has responded, and returns the flights that can start.
-    pub(crate) fn release_slot(&self, cause: FetchCause) -> Vec<ReadyFlight> {
-        self.take_ready(|flights| flights.slots.leave(cause))
-    }
-
     /// Records that a flight has made its first call.
     pub(crate) fn first_call_made(&self) {
         self.flights.lock().slots.first_call_made();
@@ -480,20 +473,15 @@ impl FetchQueue {
         ready
     }
 
-    /// Removes a finished flight, and releases the slot that it still `slot`, if any.
-    pub(crate) fn leave(&self, flight: &Arc<Flight>, slot: Option<HeldSlot>) -> Vec<ReadyFlight> {
-        self.take_ready(|flights| {
-            if flights.has(flight) {
-                flights.by_key.remove(&flight.key);
-            }
-            if flight.is_late() {
-                flights.remove_late(flight);
-            }
-            if let Some(slot) = slot {
-                flights.release(slot);
-            }
-            flight.reporter.ended();
-        })
+    /// Removes a finished flight.
+    pub(crate) fn leave(&self, flight: &Arc<Flight>) {
+        let mut flights = self.flights.lock();
+        let own = flights.calls.remove(&flight.key, |own| own.is(flight));
+        if own.is_some_and(|own| own.has_won()) {
+            flights.end_losers(&flight.key);
+        }
+        flight.reporter.ended();
+        self.count(&flights);
     }
 
     /// Ends a shard's flights, except those of `term`.
@@ -526,12 +514,7 @@ impl FetchQueue {
 
     /// Returns the revision at which the oldest attempt of a shard's flights began.
     pub(crate) fn oldest_start(&self, shard: ShardId) -> Option<Revision> {
-        let flights = self.flights.lock();
-        let own = flights
-            .all()
-            .filter(|flight| flight.replica.shard() == shard);
-        own.map(|flight| flight.started.load(Ordering::Relaxed))
-            .min()
+        self.flights.lock().calls.oldest_start(shard)
     }
 
     pub(crate) fn limits(&self) -> Limits {
@@ -541,9 +524,10 @@ impl FetchQueue {
     pub(crate) fn backlog(&self) -> UpstreamBacklog {
         let first_end = self.gate.failures.first_end();
         let flights = self.flights.lock();
+        let late = flights.calls.all().filter(|listed| !listed.is_current());
         UpstreamBacklog {
             upstream: self.upstream.to_string(),
-            flights_running: flights.slots.running() + flights.late.values().flatten().count(),
+            flights_running: flights.slots.running() + late.count(),
             flights_waiting: flights.slots.waiting(),
             readers_waiting: READERS_MAX.saturating_sub(self.readers.available_permits()),
             first_end,
@@ -581,7 +565,7 @@ impl FetchQueue {
             && !flight.reporter.has_waiters()
             && flights.slots.withdraw(&flight.key)
         {
-            flights.by_key.remove(&flight.key);
+            flights.remove(&flight.key);
             flight.end(FetchOutcome::Overloaded);
         }
         self.count(&flights);
@@ -589,20 +573,25 @@ impl FetchQueue {
 
     fn count(&self, flights: &FlightTable) {
         self.count.store(
-            (flights.by_key.len() + flights.late.len() + flights.tickets.len()) as u64,
+            (flights.calls.keys() + flights.tickets.len()) as u64,
             Ordering::Relaxed,
         );
     }
 }
 
 impl FlightTable {
+    /// Returns the key's current flight.
     fn of(&self, key: &Key) -> Option<&Arc<Flight>> {
-        self.by_key.get(key).map(|claim| &claim.flight)
+        ListedFlight::current_of(self.calls.of(key))
+    }
+
+    /// Removes the key's current flight.
+    fn remove(&mut self, key: &Key) -> Option<Arc<Flight>> {
+        Some(self.calls.remove(key, ListedFlight::is_current)?.flight)
     }
 
     fn all(&self) -> impl Iterator<Item = &Arc<Flight>> {
-        let late = self.late.values().flatten().map(|late| &late.flight);
-        self.by_key.values().map(|claim| &claim.flight).chain(late)
+        self.calls.all().map(|listed| &listed.flight)
     }
 
     fn has_room(&self) -> bool {
@@ -636,11 +625,11 @@ impl FlightTable {
             }),
             SlotAdmission::Queued { instead_of } => self.displace(instead_of),
         }
-        let claim = KeyClaim {
-            _in_flight: in_flight.post(&flight.key, now),
-            flight,
+        let key = flight.key.clone();
+        let stage = FlightStage::Current {
+            _in_flight: in_flight.post(&key, now),
         };
-        self.by_key.insert(claim.flight.key.clone(), claim);
+        self.calls.add(key, ListedFlight { flight, stage });
         Some(ready)
     }
 
@@ -648,23 +637,15 @@ impl FlightTable {
     fn displace(&mut self, key: Option<Key>) {
         let Some(key) = key else { return };
         self.tickets.remove(&key);
-        if let Some(dropped) = self.by_key.remove(&key) {
-            self.give_back(&dropped.flight);
-            dropped.flight.end(FetchOutcome::Overloaded);
-        }
-    }
-
-    fn release(&mut self, slot: HeldSlot) {
-        if slot.has_called {
-            self.slots.leave(slot.cause);
-        } else {
-            self.slots.leave_without_call(slot.cause);
+        if let Some(dropped) = self.remove(&key) {
+            self.give_back(&dropped);
+            dropped.end(FetchOutcome::Overloaded);
         }
     }
 
     /// Ends the key's flight. A running flight releases its slot itself.
     fn end(&mut self, key: &Key, outcome: &FetchOutcome) {
-        if let Some(KeyClaim { flight, .. }) = self.by_key.remove(key) {
+        if let Some(flight) = self.remove(key) {
             self.slots.withdraw(key);
             flight.end(outcome.clone());
         }
@@ -684,11 +665,13 @@ impl FlightTable {
     fn ready(&mut self, now: Duration) -> Vec<ReadyFlight> {
         let mut ready = Vec::new();
         let demand_of = |key: &Key| {
-            let demand = |claim: &KeyClaim| claim.flight.demand(&self.access_times, false);
-            self.by_key.get(key).map_or(Demand::AWAITED, demand)
+            let current = ListedFlight::current_of(self.calls.of(key));
+            current.map_or(Demand::AWAITED, |flight| {
+                flight.demand(&self.access_times, false)
+            })
         };
         while let Some((key, FetchRank { cause, .. })) = self.slots.next(now, demand_of) {
-            if let Some(KeyClaim { flight, .. }) = self.by_key.get(&key) {
+            if let Some(flight) = self.of(&key) {
                 ready.push(ReadyFlight {
                     flight: flight.clone(),
                     cause,
@@ -702,6 +685,46 @@ impl FlightTable {
             }
         }
         ready
+    }
+}
+
+impl ListedFlight {
+    fn current_of(listed: &[Self]) -> Option<&Arc<Flight>> {
+        Some(&listed.last().filter(|newest| newest.is_current())?.flight)
+    }
+
+    fn is(&self, flight: &Arc<Flight>) -> bool {
+        Arc::ptr_eq(&self.flight, flight)
+    }
+
+    fn is_current(&self) -> bool {
+        matches!(self.stage, FlightStage::Current { .. })
+    }
+
+    fn has_won(&self) -> bool {
+        matches!(self.stage, FlightStage::Won)
+    }
+}
+
+impl TableCall for ListedFlight {
+    fn shard(&self) -> ShardId {
+        self.flight.replica.shard()
+    }
+
+    fn started(&self) -> Option<Revision> {
+        Some(self.flight.started.load(Ordering::Relaxed)).filter(|at| *at != Revision::MAX)
+    }
+
+    fn is_silent(&self) -> bool {
+        matches!(self.stage, FlightStage::Late)
+    }
+
+    fn has_readers(&self) -> bool {
+        self.is_current() && self.flight.reporter.has_waiters()
+    }
+
+    fn cancel(&self) {
+        self.flight.cancel();
     }
 }
 

@@ -5,7 +5,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use holdfast_proto::Key;
 use tokio::sync::oneshot;
 
-use super::{FetchCause, FetchQueue, FetchRank, HeldSlot, ReadyFlight, slots::SlotAdmission};
+use super::{FetchCause, FetchQueue, FetchRank, ReadyFlight, slots::SlotAdmission};
 use crate::refresh::demand::Demand;
 
 /// A place in the queue.
@@ -53,8 +53,14 @@ impl FetchQueue {
     }
 
     /// Releases a slot, and returns the flights that can start.
-    pub(crate) fn end_turn(&self, slot: HeldSlot) -> Vec<ReadyFlight> {
-        self.take_ready(|table| table.release(slot))
+    pub(crate) fn end_turn(&self, cause: FetchCause, has_called: bool) -> Vec<ReadyFlight> {
+        self.take_ready(|table| {
+            if has_called {
+                table.slots.leave(cause);
+            } else {
+                table.slots.leave_without_call(cause);
+            }
+        })
     }
 
     /// Returns whether only the rate limit keeps a call with this cause waiting.

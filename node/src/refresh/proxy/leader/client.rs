@@ -18,11 +18,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{KEEPALIVE_INTERVAL, pool::PeerStream, session::Session};
 use crate::refresh::{
     PendingFill,
+    fetch::turn::Turn,
     proxy::{
         Fault, OriginCalls,
         commit::{FillOutcome, KeyFill},
         entry::{KeyEntry, KeyRules, KeyShard},
-        turn::Turn,
     },
 };
 

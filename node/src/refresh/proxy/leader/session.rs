@@ -25,11 +25,12 @@ use crate::{
     refresh::{
         PendingFill,
         denials::DenialVerdict,
+        fetch::turn::Turn,
         proxy::{
             Fault, OriginCalls,
             commit::{FillOutcome, KeyFill},
             entry::{KeyEntry, KeyRules, KeyShard},
-            turn::{Turn, cause_of},
+            turn::cause_of,
         },
     },
     upstream::http::reverse::is_copy,
