@@ -203,6 +203,7 @@ impl Breakers {
         request: Option<&ProxyRequest>,
         observation: Observation,
     ) {
+        tracing::trace!(?key, ?observation, "observed the origin");
         let outages = &self.queues.get(&policy.upstream).gate.outages;
         outages.record(observation, || self.features(key, request), self.node.now());
     }

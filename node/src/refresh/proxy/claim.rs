@@ -151,7 +151,13 @@ impl OriginCalls {
             && !entry.view.is_invalidated();
         let observation = match gate.failures.last(key, Some(&entry.view)) {
             Some(failure) => Observation::of_failure(&failure, began, waited),
-            None => is_refilled.then_some(Observation::Answered(waited)),
+            // That call may have begun long before this node's wait, and before a hang.
+            None => is_refilled.then(|| {
+                let age = entry
+                    .read_at
+                    .saturating_sub(entry.view.timeline().fetched_at);
+                Observation::Answered(Duration::from_millis(age))
+            }),
         };
         if let Some(observation) = observation {
             let breakers = &self.flights.breakers;
