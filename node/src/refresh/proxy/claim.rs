@@ -104,9 +104,11 @@ impl OriginCalls {
             if let Some(entry) = entry.as_ref().filter(|_| reply.has_waited) {
                 self.observe_other_call(order, entry, rules);
             }
-            if let Some(backoff) = &reply.backoff
-                && self.learn_backoff(key, backoff, rules).await
-            {
+            let is_backing_off = match &reply.backoff {
+                Some(backoff) => self.learn_backoff(key, backoff, rules).await,
+                None => false,
+            };
+            if is_backing_off || order.is_for_other_variant(entry.as_ref(), rules) {
                 link.end();
                 let found = entry.filter(|_| !shard.is_held).map(Box::new);
                 return Err(Outcome::Needless {
@@ -272,6 +274,20 @@ impl OriginCalls {
                 is_preferred: endpoint == Endpoint::ThroughLeader,
             }),
         }
+    }
+}
+
+impl CallOrder {
+    /// Returns whether an entry that the read has not seen leads it to another key. A response under this one
+    /// would be lost, or would replace that of another caller.
+    fn is_for_other_variant(&self, entry: Option<&KeyEntry>, rules: &KeyRules<'_>) -> bool {
+        let ListedCall { key, call, .. } = &self.listed;
+        let is_unseen = matches!(self.purpose, Purpose::Read { .. })
+            && KeyEntry::stamp_of(entry) != KeyEntry::stamp_of(self.planned.as_ref());
+        entry.filter(|_| is_unseen).is_some_and(|entry| {
+            let stored = entry.clone().open_for(key, &call.request, rules);
+            (stored.live()).is_some_and(|live| live.other_selection(&call.request).is_some())
+        })
     }
 }
 

@@ -104,6 +104,39 @@ async fn proxy_serves_urls_of_other_nodes() -> anyhow::Result<()> {
     cluster.stop().await
 }
 
+/// The node shares no calls for a response that keeps changing, and learns of `Vary` only from its claim.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_the_shard_keeps_each_variant_for_an_outage() -> anyhow::Result<()> {
+    let origin = Origin::start().await?;
+    origin.respond(Behaviour::compute(|_, call| {
+        Answer::text(call.to_string())
+            .header("cache-control", "no-cache")
+            .header("vary", "accept-language")
+    }));
+    let (cluster, proxies) = start_proxied(&origin).await?;
+    let status = until_settled(&cluster, 0).await?;
+    cluster.ready(0).await?;
+    let path = remote_key(&cluster, &status, 0, "api/varied-").replacen("api", "", 1);
+    let read = async |node: usize, language| {
+        let web = proxies[node].clone().with("accept-language", language);
+        web.get(&path).await
+    };
+    for _ in 0..3 {
+        read(0, "de").await?;
+    }
+    let french = read(0, "fr").await?;
+
+    origin.respond(Behaviour::Answer(Answer::new(503, "text/plain", "down")));
+    let is_kept = async || {
+        read(0, "fr")
+            .await
+            .is_ok_and(|it| it.body() == french.body())
+    };
+    cluster.until("the variant is served", is_kept).await?;
+    assert_eq!(read(0, "de").await?.status(), 200);
+    cluster.stop().await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_is_retried_only_in_the_unavailable_shard() -> anyhow::Result<()> {
     let origin = Origin::start().await?;
