@@ -146,9 +146,13 @@ impl Denials {
         table.confirmed.contains_key(key) || table.rechecking.contains_key(key)
     }
 
-    /// Returns the status of a confirmed denial whose value may still be stored.
+    /// Returns a confirmed denial whose value may still be stored.
+    pub(crate) fn confirmed(&self, key: &Key) -> Option<Denial> {
+        self.0.lock().confirmed.get(key).cloned()
+    }
+
     pub(crate) fn confirmed_status(&self, key: &Key) -> Option<u32> {
-        self.0.lock().confirmed.get(key).map(|denial| denial.status)
+        self.confirmed(key).map(|denial| denial.status)
     }
 
     pub(crate) fn take_work(&self, now: Duration) -> DenialWork {

@@ -114,7 +114,10 @@ impl Observation {
     pub(crate) fn of_report(report: &FetchReport, began: Millis, took: Duration) -> Option<Self> {
         match &report.outcome {
             FetchOutcome::Failed(failure) => Self::of_failure(failure, began, took),
-            _ => report.times.map(|_| Self::Answered(took)),
+            // An earlier answer may be repeated because the origin is down.
+            _ => (report.times)
+                .filter(|times| times.answered_at >= began)
+                .map(|_| Self::Answered(took)),
         }
     }
 

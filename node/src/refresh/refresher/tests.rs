@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use crate::{
     policy::{Policies, Policy, Refresh, glob::Glob, rules::Rules},
     refresh::{
-        FetchOutcome, Need,
+        FetchConsistency, FetchOutcome, FetchTerms, Need, ROUNDING_MS,
         breaker::BreakerVerdict,
         fetch::queue::FetchCause,
         test_support::{Node, Origin, PATIENCE, in_time, key, leading, limited, policy, upstream},
@@ -469,6 +469,24 @@ async fn refresh_resumes_after_an_unlogged_breaker_opening() {
     node.write(invalidate("k")).await;
     node.applied(|node| node.value(&key("k")).as_deref() == Some("k#2"))
         .await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denial_that_an_outage_repeats_has_its_age() {
+    let (origin, node) = Node::alone(policy()).await;
+    let (key, policy) = (key("a"), policy());
+    node.fetch(&key, PATIENCE).await;
+    let terms = FetchTerms::new(Need::Newest, FetchConsistency::Leader);
+    let fetch = || (node.refresher).fetch_for_read(&key, &policy, PATIENCE, terms);
+    origin.answers(404);
+    fetch().await;
+    origin.answers(503);
+    node.advance(Duration::from_secs(3)).await;
+    let report = fetch().await;
+    assert!(matches!(report.outcome, FetchOutcome::Unstored { .. }));
+    let age_ms = report.times.unwrap().age_at(node.replica().now());
+    assert!(age_ms + ROUNDING_MS >= 3_000, "{age_ms} ms");
     node.stop().await;
 }
 

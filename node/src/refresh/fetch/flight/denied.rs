@@ -42,13 +42,13 @@ impl FetchAttempt<'_> {
         flights.note_success(self.queue, &self.flight.key, began);
     }
 
-    /// Records that the call met an outage. Returns the status of an earlier denial that rules out the stored
-    /// value as a fallback.
-    pub(in crate::refresh) fn note_outage(&self, flights: &Flights) -> Option<u32> {
+    /// Records that the call met an outage. Returns an earlier denial that rules out the stored value as a
+    /// fallback.
+    pub(in crate::refresh) fn note_outage(&self, flights: &Flights) -> Option<Denial> {
         if self.queue.denials.failed() {
             flights.denials_changed.notify_one();
         }
-        self.queue.denials.confirmed_status(&self.flight.key)
+        self.queue.denials.confirmed(&self.flight.key)
     }
 
     /// Records a denial of the `live` value, and demotes that if the verdict is `Doubted`. If the denial is
@@ -103,8 +103,14 @@ impl FetchAttempt<'_> {
             ..CallResult::default()
         };
         if indicates_outage(failed) {
-            let status = self.note_outage(flights)?;
-            return Some(self.denial_outcome(status, &not_found).into());
+            let denial = self.note_outage(flights)?;
+            let age = self.node.clock.monotonic().saturating_sub(denial.at);
+            let earlier = CallResult {
+                answered_at: not_found.answered_at.saturating_sub(millis(age)),
+                ..not_found
+            };
+            let outcome = self.denial_outcome(denial.status, &earlier);
+            return Some(earlier.report(outcome).into());
         }
         let live = self.live.filter(|live| !live.is_negative())?;
         let status = failed.status;

@@ -23,10 +23,10 @@ impl Checker<'_> {
         answer: &Answer,
         producer: Producer<'_>,
     ) -> Result<(), String> {
-        let tolerance = (self.tolerance)(producer.start, read.end);
+        let tolerance = (self.tolerance)(producer.born.0, read.end);
         let age = Duration::from_millis(answer.age_ms);
-        let age_min = read.start.saturating_sub(producer.end);
-        let age_max = read.end.saturating_sub(producer.start);
+        let age_min = read.start.saturating_sub(producer.born.1);
+        let age_max = read.end.saturating_sub(producer.born.0);
         let is_accepted = match read.mode {
             ReadMode::NoCache => false,
             // A read that waits may fall back to the value that was young enough when it began.
@@ -48,8 +48,8 @@ impl Checker<'_> {
             Some(fetch) => fetch.commit_end.map(|end| end + transit),
             None => Some(producer.end),
         };
-        let was_awaited =
-            commit_end.is_none_or(|end| read.start <= end) && age_min <= tolerance.commit;
+        let was_awaited = commit_end.is_none_or(|end| read.start <= end)
+            && read.start <= producer.end + tolerance.commit;
         let is_unstored = is_unstored(answer);
         if (is_unstored || !is_accepted) && !was_awaited {
             return Err(format!(

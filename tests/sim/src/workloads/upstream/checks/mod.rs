@@ -57,6 +57,8 @@ pub(super) struct Tolerance {
 struct Producer<'a> {
     start: Duration,
     end: Duration,
+    /// The earliest and the latest time from which the answer ages.
+    born: (Duration, Duration),
     /// It came after the writes up to this revision.
     revision: Revision,
     /// `None` for a Set.
@@ -224,11 +226,15 @@ impl Checker<'_> {
             let is_visible = fetch.role != Role::Failover
                 || is_handed_back
                 || sees_overlay && fetch.node == read.node;
-            let is_delivered = fetch.response == response
-                || response == Response::NotFound && self.repeats_denial(fetch);
-            (is_visible && is_delivered).then_some(Producer {
+            let born = match &response {
+                response if fetch.response == *response => (fetch.start, end),
+                Response::NotFound => self.repeated_denial(fetch)?,
+                _ => return None,
+            };
+            is_visible.then_some(Producer {
                 start: fetch.start,
                 end,
+                born,
                 revision: fetch.revision,
                 fetch: Some(fetch),
             })
@@ -239,19 +245,23 @@ impl Checker<'_> {
                     .revision
                     .is_none_or(|revision| revision == answer.version)
         });
-        let sets = sets.map(|write| Producer {
-            start: write.start,
+        let sets = sets.map(|write| {
             // A Set with an unknown outcome may take effect at any time.
-            end: write.revision.map_or(read.end, |_| write.end),
-            revision: answer.version,
-            fetch: None,
+            let end = write.revision.map_or(read.end, |_| write.end);
+            Producer {
+                start: write.start,
+                end,
+                born: (write.start, end),
+                revision: answer.version,
+                fetch: None,
+            }
         });
         fetches.chain(sets).collect()
     }
 
-    /// Returns whether a fetch has failed while the upstream's last answer is "not found". Its readers get that
-    /// answer, in place of the denied value.
-    fn repeats_denial(&self, fetch: &Fetch) -> bool {
+    /// If a fetch has failed while the upstream's last answer is "not found", its readers get that answer in place
+    /// of the denied value. Returns the start of the first such answer, and the end of the last.
+    fn repeated_denial(&self, fetch: &Fetch) -> Option<(Duration, Duration)> {
         // Without a leader, a node learns only what was committed up to its revision.
         let is_known = |other: &Fetch| {
             fetch.role != Role::Failover
@@ -264,10 +274,15 @@ impl Checker<'_> {
             .iter()
             .rev()
             .filter(|other| other.start < fetch.start && is_known(other));
-        let last = earlier.find(|other| other.response != Response::Failed);
-        fetch.response == Response::Failed
+        let last = earlier.find(|other| other.response != Response::Failed)?;
+        let denials = earlier.filter(|other| other.response == Response::NotFound);
+        let first_start = denials
+            .map(|other| other.start)
+            .fold(last.start, Duration::min);
+        let is_repeated = fetch.response == Response::Failed
             && self.profile.demotes_denied_values()
-            && last.is_some_and(|last| last.response == Response::NotFound)
+            && last.response == Response::NotFound;
+        is_repeated.then_some((first_start, last.end.or(fetch.end)?))
     }
 
     /// P4: returns the latest write that the answer's producer must not predate.

@@ -165,7 +165,7 @@ fn overlay_value_is_stored_only_as_stale() {
 #[test]
 fn cut_off_node_repeats_a_denial_only_until_it_can_know_better() {
     let profile = PROFILES.into_iter().find(Profile::demotes_denied_values);
-    let check = |role, revision| {
+    let check = |role, revision, age_ms| {
         check_under(profile.unwrap(), ms(50), |history| {
             let value = history.fetches[0].clone();
             let fetch = |node, role, revision, at, response| Fetch {
@@ -186,6 +186,7 @@ fn cut_off_node_repeats_a_denial_only_until_it_can_know_better() {
             let answer = Answer {
                 state: State::Negative.into(),
                 ttl_ms: Some(0),
+                age_ms,
                 ..Answer::default()
             };
             history.reads[0].applied = revision;
@@ -193,8 +194,10 @@ fn cut_off_node_repeats_a_denial_only_until_it_can_know_better() {
             history.reads[0].result = Ok((answer, revision));
         })
     };
-    assert_eq!(check(Role::Failover, 1), Ok(()));
-    for rejected in [check(Role::Failover, 2), check(Role::Leader { term: 3 }, 1)] {
+    assert_eq!(check(Role::Failover, 1, 700), Ok(()));
+    assert!(check(Role::Failover, 1, 0).is_err());
+    let leader = Role::Leader { term: 3 };
+    for rejected in [check(Role::Failover, 2, 700), check(leader, 1, 700)] {
         assert!(rejected.unwrap_err().contains("needs a new value"));
     }
 }
