@@ -37,7 +37,7 @@ use super::{
 };
 use crate::{
     policy::{millis, proxy::ProxySettings},
-    refresh::{FetchOutcome, FetchReport},
+    refresh::{FetchOutcome, FetchReport, ROUNDING_MS},
     upstream::{
         FetchFailed,
         http::reverse::{CallerCredentials, ProxyRequest},
@@ -87,7 +87,7 @@ pub(crate) struct Outages {
 struct Extent {
     /// The values with which each feature has failed.
     values: [SmallVec<u64, VARIETY_TO_REFUSE>; FEATURES],
-    first_at: Millis,
+    first_began_at: Millis,
     last_began_at: Millis,
     last_at: Millis,
     longest_wait: Duration,
@@ -259,7 +259,7 @@ impl Outages {
             Observation::Answered(took) => {
                 // A slow call from before the failures or the hang does not show that they are over.
                 if let Some(failing) = self.failing.load().as_ref()
-                    && now >= after(failing.first_at, millis(took))
+                    && now + ROUNDING_MS >= after(failing.first_began_at, millis(took))
                 {
                     if is_alike(failing) && !failing.is_old(now) {
                         self.answered_at.store(now, Ordering::Relaxed);
@@ -287,8 +287,9 @@ impl Outages {
 impl Extent {
     fn with(old: Option<&Self>, request: &RequestFeatures, waited: Duration, now: Millis) -> Self {
         let old = old.filter(|old| !old.is_old(now));
+        let began_at = now.saturating_sub(millis(waited));
         let mut extent = old.cloned().unwrap_or_else(|| Self {
-            first_at: now,
+            first_began_at: began_at,
             ..Self::default()
         });
         for (values, value) in extent.values.iter_mut().zip(request.0) {
@@ -296,7 +297,6 @@ impl Extent {
                 values.extend(value.filter(|value| !values.contains(value)));
             }
         }
-        let began_at = now.saturating_sub(millis(waited));
         extent.last_began_at = extent.last_began_at.max(began_at);
         extent.last_at = now;
         extent.longest_wait = extent.longest_wait.max(waited);
@@ -378,6 +378,15 @@ mod tests {
             outages.record(Observation::Answered(took), || read("/users/1", "a"), NOW);
             assert_eq!(refuses(&outages, read("/users/2", "a")), is_refused);
         }
+    }
+
+    #[test]
+    fn late_answer_disproves_its_own_timeout() {
+        let (outages, request) = (Outages::default(), || read("/a", ""));
+        outages.record(Observation::TimedOut(WAIT), request, 5_000);
+        assert!(outages.hits(request, WINDOW, 5_000));
+        outages.record(Observation::Answered(2 * WAIT), request, 9_000);
+        assert!(!outages.hits(request, WINDOW, 9_000));
     }
 
     #[test]

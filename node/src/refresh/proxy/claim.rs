@@ -152,6 +152,7 @@ impl OriginCalls {
             != KeyEntry::stamp_of(order.planned.as_ref())
             && !entry.view.is_invalidated();
         let observation = match gate.failures.last(key, Some(&entry.view)) {
+            Some(failure) if failure.at_ms < began => None,
             Some(failure) => Observation::of_failure(&failure, began, waited),
             // That call may have begun long before this node's wait, and before a hang.
             None => is_refilled.then(|| {
