@@ -261,8 +261,8 @@ impl RunningFlight<'_> {
             let replicate = replicate_failure(flight.replica.clone(), failure);
             flights.node.spawn("replicate failure", replicate);
         }
-        self.queue.set_late(flight);
         self.turn.give_back();
+        self.queue.set_late(flight);
         self.request_successor();
     }
 
@@ -353,8 +353,9 @@ impl RunningFlight<'_> {
 
 impl Drop for RunningFlight<'_> {
     fn drop(&mut self) {
-        self.queue.leave(self.flight);
+        // A waiter that starts over must find the slot free.
         self.turn.give_back();
+        self.queue.leave(self.flight);
         self.request_successor();
     }
 }
