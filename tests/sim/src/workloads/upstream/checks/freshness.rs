@@ -78,8 +78,12 @@ impl Checker<'_> {
         let is_deletion = answer.state() == State::Negative && self.had_value_before(producer);
         // A deletion that no second fetch has confirmed is committed late, and only for outages.
         let is_late_deletion = is_deletion && self.profile.demotes_denied_values() && ttl_ms <= 0;
-        let is_demoted = is_late_deletion
-            || answer.state() == State::StaleOnError && self.is_denied_before(read, producer);
+        let is_demoted = match answer.state() {
+            State::StaleOnError => self.is_denied_within(producer.start, read.end),
+            // A read gets the value that it has waited for, even if that is denied before it returns.
+            State::Stale => self.is_denied_within(producer.start.max(read.start), read.end),
+            _ => is_late_deletion,
+        };
         if is_handed_back || is_demoted {
             // It is stale from that commit on, which may be ahead of a follower's time.
             if Duration::from_millis(ttl_ms.max(0).unsigned_abs()) > tolerance.clock {
@@ -131,13 +135,11 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Returns whether a "not found" has followed the producer, and may have ended its value's stale window.
-    fn is_denied_before(&self, read: &Read, producer: Producer<'_>) -> bool {
+    /// Returns whether a "not found" has arrived in this time, and may have ended a value's stale window.
+    fn is_denied_within(&self, from: Duration, to: Duration) -> bool {
         let denies = |fetch: &Fetch| {
             fetch.response == Response::NotFound
-                && fetch
-                    .end
-                    .is_some_and(|end| (producer.start..=read.end).contains(&end))
+                && fetch.end.is_some_and(|end| (from..=to).contains(&end))
         };
         self.profile.demotes_denied_values() && self.history.fetches.iter().any(denies)
     }

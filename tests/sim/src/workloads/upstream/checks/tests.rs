@@ -203,6 +203,29 @@ fn cut_off_node_repeats_a_denial_only_until_it_can_know_better() {
 }
 
 #[test]
+fn denied_value_is_stale_only_for_a_read_that_began_earlier() {
+    let profile = PROFILES.into_iter().find(Profile::demotes_denied_values);
+    let check = |read_start| {
+        check_under(profile.unwrap(), ms(50), |history| {
+            history.fetches.push(Fetch {
+                revision: 2,
+                start: ms(600),
+                end: Some(ms(700)),
+                commit_end: Some(ms(705)),
+                response: Response::NotFound,
+                ..history.fetches[0].clone()
+            });
+            history.reads[0].start = ms(read_start);
+            let (answer, _) = response(history);
+            answer.state = State::Stale.into();
+            answer.ttl_ms = Some(-100);
+        })
+    };
+    assert_eq!(check(50), Ok(()));
+    assert!(check(750).unwrap_err().contains("fresh for 600ms"));
+}
+
+#[test]
 fn labels_must_be_true() {
     assert_rejected("true age", |history| response(history).0.age_ms = 100);
     assert_rejected("fresh for", |history| {
