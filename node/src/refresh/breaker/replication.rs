@@ -203,7 +203,6 @@ impl Breakers {
         request: Option<&ProxyRequest>,
         observation: Observation,
     ) {
-        tracing::trace!(?key, ?observation, "observed the origin");
         let outages = &self.queues.get(&policy.upstream).gate.outages;
         outages.record(observation, || self.features(key, request), self.node.now());
     }

@@ -178,7 +178,6 @@ impl Waiter<'_> {
                 }
                 Plan::Wait(terms) => terms,
             };
-            tracing::trace!(key = ?read.key, ?live, ?terms, "a read waits for a call");
             had_entry |= live.is_some();
             may_share &= rounds_left > 0 && !calls.is_unshared(&rules, &read.key, stored.as_ref());
             drop(stored);
