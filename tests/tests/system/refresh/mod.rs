@@ -28,7 +28,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context, ensure};
@@ -424,6 +424,7 @@ async fn follower_reads_stay_fresh_across_rolling_restart() -> anyhow::Result<()
         cluster.start_node(node).await?;
         cluster.ready(node).await?;
         drop(out_of_rotation);
+        let restarted_at = SystemTime::now();
         let before: Vec<u64> = (0..KEYS)
             .map(|n| origin.calls_of(&format!("/users/{n}")))
             .collect();
@@ -432,6 +433,17 @@ async fn follower_reads_stay_fresh_across_rolling_restart() -> anyhow::Result<()
                 (0..KEYS).all(|n| origin.calls_of(&format!("/users/{n}")) > before[n])
             })
             .await?;
+        // The default refresh begins just before expiry, so the next stop must not be timed to drop it.
+        let wire = cluster.wire(reader)?;
+        for n in 0..KEYS {
+            let is_stored = async || {
+                let seen = wire.inspect(&format!("user/{n}")).await;
+                let fetched_at = seen.ok().and_then(|seen| seen.entry?.fetched_at);
+                let fetched_at = fetched_at.and_then(|at| SystemTime::try_from(at).ok());
+                fetched_at.is_some_and(|at| at > restarted_at)
+            };
+            cluster.until("its refresh is stored", is_stored).await?;
+        }
     }
     stop.store(true, Ordering::Relaxed);
     let (passes, stale) = reads.await??;
