@@ -43,7 +43,8 @@ SCENARIOS = [
     Scenario("Miss on a far learner", nodes=2, learners=1),
     Scenario(
         "Miss on a far learner, `fetch_from: leader`",
-        ROUND_TRIP_MS + 5,
+        # One round trip for the claim, and one through the tunnel.
+        2 * ROUND_TRIP_MS + 5,
         nodes=2,
         learners=1,
         upstream={"fetch_from": "leader"},
