@@ -382,7 +382,8 @@ mod tests {
 
     #[test]
     fn late_answer_disproves_its_own_timeout() {
-        let (outages, request) = (Outages::default(), || read("/a", ""));
+        let outages = Outages::default();
+        let request = || read("/a", "");
         outages.record(Observation::TimedOut(WAIT), request, 5_000);
         assert!(outages.hits(request, WINDOW, 5_000));
         outages.record(Observation::Answered(2 * WAIT), request, 9_000);

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 /// Each key's calls, oldest first.
 pub(in crate::refresh) struct CallTable<C>(HashMap<Key, SmallVec<C, 1>>);
 
-/// What the table has to know of a call.
+/// A call that a [`CallTable`] can list and cancel.
 pub(in crate::refresh) trait TableCall {
     fn shard(&self) -> ShardId;
     /// Returns the revision at which the call began, unless it is still queued.
@@ -41,7 +41,7 @@ impl<C: TableCall> CallTable<C> {
     }
 
     /// Returns the number of keys that have calls.
-    pub(in crate::refresh) fn keys(&self) -> usize {
+    pub(in crate::refresh) fn key_count(&self) -> usize {
         self.0.len()
     }
 
@@ -159,13 +159,14 @@ mod tests {
 
     #[test]
     fn silent_call_holds_the_oldest_start_until_it_is_removed() {
-        let (key, calls) = (Key::new("a").unwrap(), calls("qsr"));
+        let key = Key::new("a").unwrap();
+        let calls = calls("qsr");
         let mut table = table(&key, &calls);
         assert_eq!(table.oldest_start(2), None);
         for oldest in [Some(1), Some(1), Some(2)] {
             assert_eq!(table.oldest_start(1), oldest);
             assert!(table.remove(&key, |_| true).is_some());
         }
-        assert_eq!(table.keys(), 0);
+        assert_eq!(table.key_count(), 0);
     }
 }

@@ -475,7 +475,8 @@ async fn refresh_resumes_after_an_unlogged_breaker_opening() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denial_that_an_outage_repeats_has_its_age() {
     let (origin, node) = Node::alone(policy()).await;
-    let (key, policy) = (key("a"), policy());
+    let key = key("a");
+    let policy = policy();
     node.fetch(&key, PATIENCE).await;
     let terms = FetchTerms::new(Need::Newest, FetchConsistency::Leader);
     let fetch = || (node.refresher).fetch_for_read(&key, &policy, PATIENCE, terms);

@@ -130,7 +130,7 @@ async fn node_without_the_shard_keeps_each_variant_for_an_outage() -> anyhow::Re
     let is_kept = async || {
         read(0, "fr")
             .await
-            .is_ok_and(|it| it.body() == french.body())
+            .is_ok_and(|response| response.body() == french.body())
     };
     cluster.until("the variant is served", is_kept).await?;
     assert_eq!(read(0, "de").await?.status(), 200);

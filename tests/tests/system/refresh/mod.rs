@@ -438,7 +438,7 @@ async fn follower_reads_stay_fresh_across_rolling_restart() -> anyhow::Result<()
             let is_stored = async || {
                 let key = format!("user/{n}");
                 let fetched = wire.get(&key, Consistency::Local, &Bytes::new()).await;
-                fetched.is_ok_and(|it| it.answer.is_some_and(|answer| answer.age_ms < 10_000))
+                fetched.is_ok_and(|read| read.answer.is_some_and(|answer| answer.age_ms < 10_000))
             };
             cluster.until("its refresh is stored", is_stored).await?;
         }

@@ -573,7 +573,7 @@ impl FetchQueue {
 
     fn count(&self, flights: &FlightTable) {
         self.count.store(
-            (flights.calls.keys() + flights.tickets.len()) as u64,
+            (flights.calls.key_count() + flights.tickets.len()) as u64,
             Ordering::Relaxed,
         );
     }
