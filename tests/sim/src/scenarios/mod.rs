@@ -153,6 +153,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
         upstreams::no_cache_during_invalidations(UpstreamHealth::Slow(ms(300))),
     no_cache_read_gets_no_value_that_was_set_before_it => upstreams::no_cache_after_a_set(),
     by_rate_refreshes_only_steadily_read_keys => refreshes::by_rate(),
+    follower_reads_stay_fresh_across_rolling_restart => refreshes::rolling_restart(),
     hot_key_is_refreshed_once_per_interval => fetches::hot_key(),
     new_leader_refetches_soon_after_a_freeze => fetches::frozen_leader(),
     restart_without_an_upstream_serves_stale_at_once => fetches::restart_without_an_upstream(),

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use holdfast_proto::v1::{Answer, Consistency, State};
-use tokio::time::sleep;
+use tokio::{task::spawn_local, time::sleep};
 
 use super::{
-    all_but, leader, ms,
+    NODES, all_but, leader, ms,
     requests::{answer, get, get_request, succeeded},
     script, transfer,
 };
@@ -22,18 +22,18 @@ const LEAD_MAX: Duration = ms(170);
 /// Longer than the lead, so that a refresh that waits for the next read is too late.
 const READ_PAUSE: Duration = ms(700);
 const STEADY: &str = "rated/steady";
+const QUICK_AND_CHANGING: Behaviour = Behaviour {
+    latency_max_ms: 1,
+    value_bytes: 0,
+    changes: 1.0,
+    irregular: 0.0,
+    allows_no_store: false,
+};
 
 /// A follower's reads keep a key fresh across a transfer and the loss of the leader. A new leader's own
 /// count of them would be too low for its first refresh.
 pub(super) fn by_rate(setup: &mut Setup, world: World) -> Script {
-    let behaviour = Behaviour {
-        latency_max_ms: 1,
-        value_bytes: 0,
-        changes: 1.0,
-        irregular: 0.0,
-        allows_no_store: false,
-    };
-    let origin = Origin::declare(setup, world, "origin", "", behaviour);
+    let origin = Origin::declare(setup, world, "origin", "", QUICK_AND_CHANGING);
     setup.policy(format!(
         "{{match: 'rated/*', upstream: origin, ttl: {TTL:?}, refresh: by_rate}}"
     ));
@@ -59,6 +59,44 @@ pub(super) fn by_rate(setup: &mut Setup, world: World) -> Script {
         for key in ["rated/once", "rated/burst"] {
             let fetches = origin.fetches(key).len();
             ensure!(fetches == 1, "{key} was fetched {fetches} times");
+        }
+        Ok(())
+    })
+}
+
+/// Each node is restarted in turn, and every key is then refreshed. A follower that is read whenever it is up has
+/// only fresh values.
+pub(super) fn rolling_restart(setup: &mut Setup, world: World) -> Script {
+    const KEYS: usize = 200;
+    let origin = Origin::declare(setup, world, "origin", "", QUICK_AND_CHANGING);
+    setup.policy("{match: 'rated/*', upstream: origin, ttl: 20s, ttl_jitter: 0}".to_owned());
+    script(world, async move {
+        let reader = all_but(leader(world).await)[0];
+        let keys = Vec::from_iter((0..KEYS).map(|number| format!("rated/{number}")));
+        let read_until = async |is_done: &dyn Fn() -> bool| {
+            while !is_done() {
+                for key in &keys {
+                    local_read(world, reader, key).await?;
+                }
+                sleep(ms(200)).await;
+            }
+            anyhow::Ok(())
+        };
+        let have_fetches = |count| keys.iter().all(|key| origin.fetches(key).len() >= count);
+        read_until(&|| have_fetches(1)).await?;
+        for (round, node) in NODES.into_iter().enumerate() {
+            let restart = spawn_local(async move {
+                world.stop(node).await;
+                world.start(node).await;
+                leader(world).await;
+            });
+            if node != reader {
+                read_until(&|| restart.is_finished()).await?;
+            }
+            restart.await?;
+            read_until(&|| have_fetches(round + 2)).await?;
+            // The next stop must not fall between a refresh and its commit.
+            sleep(ms(1_000)).await;
         }
         Ok(())
     })

@@ -388,13 +388,17 @@ async fn follower_reads_stay_fresh_across_leader_changes() -> anyhow::Result<()>
 }
 
 /// Each node is stopped, started and awaited in turn, as a deployment does it, while one of them is
-/// read all the time it is there.
+/// read all the time it is there. `on_access` refreshes 4 s ahead, which outlasts a stall of a busy machine.
+/// The default leaves 400 ms, so the simulation checks it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_reads_stay_fresh_across_rolling_restart() -> anyhow::Result<()> {
     const KEYS: usize = 200;
     let origin = Origin::start().await?;
     let mut cluster = in_process()
-        .extra(users(&origin, "ttl: 20s, ttl_jitter: 0"))
+        .extra(users(
+            &origin,
+            "ttl: 20s, ttl_jitter: 0, refresh: on_access",
+        ))
         .start()
         .await?;
     let reader = cluster.follower().await?;
@@ -432,16 +436,6 @@ async fn follower_reads_stay_fresh_across_rolling_restart() -> anyhow::Result<()
                 (0..KEYS).all(|n| origin.calls_of(&format!("/users/{n}")) > before[n])
             })
             .await?;
-        // The default refresh begins just before expiry, so the next stop must not be timed to drop it.
-        let wire = cluster.wire(reader)?;
-        for n in 0..KEYS {
-            let is_stored = async || {
-                let key = format!("user/{n}");
-                let fetched = wire.get(&key, Consistency::Local, &Bytes::new()).await;
-                fetched.is_ok_and(|read| read.answer.is_some_and(|answer| answer.age_ms < 10_000))
-            };
-            cluster.until("its refresh is stored", is_stored).await?;
-        }
     }
     stop.store(true, Ordering::Relaxed);
     let (passes, stale) = reads.await??;
