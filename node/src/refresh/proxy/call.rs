@@ -59,6 +59,8 @@ pub(super) enum Purpose {
         /// The caller cannot take the body as it arrives.
         needs_whole: bool,
         falls_back: bool,
+        /// The default queue could use up the reader's whole wait.
+        is_hurried: bool,
     },
     Refresh(Need, FetchReason),
 }

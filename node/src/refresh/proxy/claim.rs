@@ -306,6 +306,7 @@ impl Purpose {
             prospect,
             is_forced,
             falls_back,
+            is_hurried,
             ..
         } = self
         else {
@@ -316,10 +317,13 @@ impl Purpose {
             Prospect::Reusable => Kind::Shared,
             Prospect::Unreusable | Prospect::Private => Kind::Unspecified,
         };
-        let turn = match prospect {
-            Prospect::Private if !rules.proxy.limits.restrict_calls() => TurnKind::Unqueued,
-            _ if falls_back => TurnKind::Revalidation,
-            _ => TurnKind::Miss,
+        let skips_queue = prospect == Prospect::Private || is_hurried;
+        let turn = if skips_queue && !rules.proxy.limits.restrict_calls() {
+            TurnKind::Unqueued
+        } else if falls_back {
+            TurnKind::Revalidation
+        } else {
+            TurnKind::Miss
         };
         (kind, turn)
     }

@@ -273,6 +273,7 @@ impl Waiter<'_> {
                 is_forced: read.demand().tolerance() != Duration::MAX,
                 needs_whole: terms.falls_back || read.widens_range(),
                 falls_back: terms.falls_back,
+                is_hurried: terms.is_hurried(),
             },
             planned: self.entry.clone(),
             turn: None,

@@ -120,6 +120,11 @@ impl LiveEntry {
 }
 
 impl WaitTerms {
+    /// Returns whether the reader waits only as long as a working origin needs, which leaves no time for a queue.
+    pub(crate) fn is_hurried(&self) -> bool {
+        self.is_shortened && self.patience != Some(Duration::ZERO)
+    }
+
     /// Returns when a reader who `arrived` takes the stored response. The origin has had the request `since`
     /// then, or the call has yet to start.
     pub(crate) fn leaves_at(&self, arrived: Duration, since: Option<Duration>) -> Option<Duration> {
