@@ -15,6 +15,8 @@ use crate::refresh::{
 const LIFETIME_SHARE: u32 = 4;
 /// How long readers wait for the leader to take a pending fill, so that their next request finds it on any node.
 const RECEIPT_WAIT: Duration = Duration::from_millis(250);
+/// They do not wait for a more distant leader. The call's claim then holds such a request until the fill arrives.
+const RECEIPT_TRIP_MAX: Duration = Duration::from_millis(20);
 
 /// A response whose entry has yet to be committed.
 #[derive(Debug, Clone, Copy)]
@@ -30,6 +32,9 @@ pub(crate) struct Uncommitted {
     /// The key had an entry before.
     pub(crate) replaces_entry: bool,
     pub(crate) leader: LeaderPlace,
+    /// The round trip from this node to the leader.
+    pub(crate) leader_trip: Duration,
+    /// The round trip within the shard.
     pub(crate) round_trip: Duration,
     pub(crate) soft_timeout: Duration,
     pub(crate) hard_timeout: Duration,
@@ -80,7 +85,7 @@ pub(crate) fn handover(fill: &Uncommitted) -> Handover {
             // Another node would not look for a response that only replaces one which was never reusable.
             let is_sought =
                 fill.leader == LeaderPlace::Near && !(lifetime.is_zero() && fill.replaces_entry);
-            let wait = if is_sought {
+            let wait = if is_sought && fill.leader_trip <= RECEIPT_TRIP_MAX {
                 RECEIPT_WAIT
             } else {
                 Duration::ZERO
@@ -137,6 +142,7 @@ mod tests {
             is_urgent: false,
             replaces_entry: false,
             leader: LeaderPlace::Near,
+            leader_trip: ms(1),
             round_trip: ms(10),
             soft_timeout: ms(100),
             hard_timeout: ms(4_000),
@@ -170,6 +176,13 @@ mod tests {
                     ..first
                 },
                 pending(250, 250),
+            ),
+            (
+                Uncommitted {
+                    leader_trip: ms(40),
+                    ..first
+                },
+                pending(500, 0),
             ),
             (no_cache, pending(500, 250)),
             (
