@@ -1,4 +1,5 @@
-//! Commits the result of a call. The leader does that for pending fills, and the caller's node for the others.
+//! Commits the result of a call. The leader does that for pending fills and withdrawals, and the caller's node for
+//! the others.
 //!
 //! `apply` refuses a result after any change to its key. The change feed shows which of those changes were only
 //! earlier calls' fills or invalidations, so the commit can name a later revision than its call's.
@@ -144,8 +145,14 @@ impl OriginCalls {
                 _ => {}
             }
         }
+        if fill.is_withdrawal() {
+            if let Some(revision) = outcome.revision() {
+                let withdrawals = &self.state().withdrawals;
+                withdrawals.add(replica.shard(), revision, fill.started_at);
+            }
+            return outcome;
+        }
         node.metrics.commit(match (outcome, &fill.result) {
-            (_, commit_fetch::Result::Withdrawn(_)) => return outcome,
             (FillOutcome::Failed, _) if is_unapplied => "unstored",
             (FillOutcome::Failed, _) => "failed",
             (FillOutcome::Refused | FillOutcome::Superseded, _) => "fenced",
@@ -174,6 +181,10 @@ impl OriginCalls {
             return (FillOrder::Current, fill.revision);
         }
         let (changes, until) = replica.changes_of(&fill.key, &tags, fill.revision);
+        let withdrawals = &self.state().withdrawals;
+        let changes = changes
+            .into_iter()
+            .map(|(revision, change)| withdrawals.get(replica.shard(), revision).unwrap_or(change));
         (store::order(fill.times(), changes), until)
     }
 
@@ -232,6 +243,10 @@ impl KeyFill {
     /// Builds the entry that a commit at `now` would store.
     pub(super) fn view_at(&self, now: Millis) -> Option<View> {
         View::unlogged(&self.result_at(now), self.base.as_ref(), self.revision, now)
+    }
+
+    pub(super) fn is_withdrawal(&self) -> bool {
+        matches!(self.result, commit_fetch::Result::Withdrawn(_))
     }
 
     /// Returns the size of the value that waits for the commit.

@@ -14,7 +14,7 @@ use super::{
     commit::{FillOutcome, KeyFill},
     decide::{
         share::Audience,
-        store::{self, Handover, Uncommitted},
+        store::{self, FillOrder, Handover, Uncommitted},
     },
     exchange::Exchange,
     fill::Call,
@@ -145,7 +145,7 @@ impl Call<'_> {
                 self.queue.reserve_commit_budget(bytes).await
             }
         };
-        if (within.is_some() || !shard.is_held)
+        if (within.is_some() || self.needs_leader(fill).await)
             && let Some(outcome) =
                 Box::pin(calls.send_fill(shard, &mut link, fill, status, within)).await
         {
@@ -179,6 +179,16 @@ impl Call<'_> {
         };
         link.end();
         outcome
+    }
+
+    /// Returns whether another node has to commit a fill. Only the leader can tell a withdrawal from a write.
+    async fn needs_leader(&self, fill: &KeyFill) -> bool {
+        let Some(replica) = self.shard.held() else {
+            return true;
+        };
+        replica.leads().is_none()
+            && (fill.is_withdrawal()
+                || self.calls.order_of(replica, fill).await.0 == FillOrder::Overwritten)
     }
 
     /// Records the outcome of a fill, and describes it for a flight that waits for the call.

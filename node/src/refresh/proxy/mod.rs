@@ -46,6 +46,7 @@ mod table;
 mod trial;
 pub(super) mod turn;
 mod wait;
+mod withdrawals;
 
 use std::{
     sync::{Arc, OnceLock},
@@ -62,6 +63,7 @@ use self::{
     readerless::ReaderlessBudgets,
     recent::RecentKeys,
     table::ProxiedCalls,
+    withdrawals::Withdrawals,
 };
 pub(crate) use self::{
     leader::{CallOriginStream, TunnelStream},
@@ -77,6 +79,7 @@ pub(crate) struct ProxyState {
     /// The calls of all nodes, for the shards that this one leads.
     claims: ClaimTable,
     commits: RunningCommits,
+    withdrawals: Withdrawals,
     readerless: ReaderlessBudgets,
     /// For each key whose last call failed: its request, and the error response if all callers may have it.
     errors: RecentKeys,
@@ -107,6 +110,7 @@ impl ProxyState {
             calls: ProxiedCalls::default(),
             claims: ClaimTable::default(),
             commits: RunningCommits::default(),
+            withdrawals: Withdrawals::new(clock.clone()),
             readerless: ReaderlessBudgets::new(memory_limit),
             errors: RecentKeys::new(clock.clone()),
             slow: RecentKeys::new(clock.clone()),

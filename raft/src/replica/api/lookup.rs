@@ -271,24 +271,25 @@ impl Replica {
         })
     }
 
-    /// Returns the changes after `revision` to the key or to one of `tags`, and the revision up to which the
-    /// change feed has shown them.
+    /// Returns the changes after `revision` to the key or to one of `tags`, each with its revision, and the
+    /// revision up to which the change feed has shown them.
     pub fn changes_of(
         &self,
         key: &Key,
         tags: &[String],
         revision: Revision,
-    ) -> (Vec<EntryChange>, Revision) {
+    ) -> (Vec<(Revision, EntryChange)>, Revision) {
         let mut changes = Vec::new();
         let until = self.revision_before_change(key, tags, revision, |change| {
-            changes.push(match (&change.what, change.cause) {
+            let effect = match (&change.what, change.cause) {
                 (ChangeKind::Scope { deletes: false, .. }, _)
                 | (ChangeKind::Key(_), ChangeCause::Invalidate) => EntryChange::Invalidated,
                 (ChangeKind::Key(fetch), ChangeCause::Refresh) => fetch
                     .view()
                     .map_or(EntryChange::Written, |view| EntryChange::fetch_of(&view)),
                 _ => EntryChange::Written,
-            });
+            };
+            changes.push((change.revision, effect));
             true
         });
         (changes, until)
