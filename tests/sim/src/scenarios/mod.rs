@@ -15,6 +15,8 @@ mod moves;
 mod partitions;
 mod pending_fills;
 mod placement;
+mod proxied_calls;
+mod proxy_setup;
 mod rare_events;
 mod recovery;
 mod refreshes;
@@ -179,6 +181,9 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     recovered_shard_repeats_no_index_or_version => recovery::from_the_last_replica(),
     pending_fill_outlives_its_leader => pending_fills::lost_leader(),
     read_after_a_reload_does_not_go_back => pending_fills::reload(),
+    later_call_decides_over_a_denial => proxied_calls::overlapping_denial(),
+    working_url_is_fetched_beside_a_hang => proxied_calls::beside_a_hang(),
+    miss_takes_one_trip_to_a_distant_leader => proxied_calls::distant_leader(),
     wiped_voter_is_replaced_and_removed => rare_events::wiped_voter(),
     power_loss_discards_only_unacknowledged_writes => rare_events::unsynced_writes().await,
     move_is_cancelled_while_a_map_is_delayed => rare_events::cancelled_move(),

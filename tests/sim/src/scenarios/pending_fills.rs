@@ -1,19 +1,18 @@
 //! What becomes of a proxy's response between its caller's answer and its commit.
 
-use std::{cell::Cell, io, rc::Rc};
+use std::{cell::Cell, rc::Rc, time::Duration};
 
 use anyhow::ensure;
-use holdfast_raft::sim::TcpStream;
-use tokio::{
-    io::{AsyncWriteExt as _, BufReader},
-    task::spawn_local,
-    time::sleep,
-};
+use tokio::time::sleep;
 
-use super::{NODES, leader, ms, script, slow_commits::slow_down_disks};
+use super::{
+    NODES, leader, ms,
+    proxy_setup::{configure, get, ok, outage, start_origin},
+    script,
+    slow_commits::slow_down_disks,
+};
 use crate::{
-    machine::Machine,
-    workloads::proxy::{CLIENTS, ORIGIN, PORT, wire::Message},
+    workloads::proxy::wire::Message,
     world::{NodeId, Script, Setup, World},
 };
 
@@ -25,7 +24,7 @@ type Content = Rc<Cell<Option<&'static str>>>;
 pub(super) fn lost_leader(setup: &mut Setup, world: World) -> Script {
     configure(setup);
     script(world, async move {
-        let content = start_origin(world, "first");
+        let content = serve_content(world, "first");
         let lost = leader(world).await;
         let [caller, third] = [1, 2].map(|offset| (lost + offset) % NODES.len());
         sleep(ms(2_000)).await;
@@ -47,7 +46,7 @@ pub(super) fn lost_leader(setup: &mut Setup, world: World) -> Script {
 pub(super) fn reload(setup: &mut Setup, world: World) -> Script {
     configure(setup);
     script(world, async move {
-        let content = start_origin(world, "first");
+        let content = serve_content(world, "first");
         let plain = |node: NodeId| Message::request("GET", &format!("/page/{node}"));
         leader(world).await;
         sleep(ms(2_000)).await;
@@ -71,43 +70,14 @@ pub(super) fn reload(setup: &mut Setup, world: World) -> Script {
     })
 }
 
-fn configure(setup: &mut Setup) {
-    let url = format!("'http://{}'", Machine::address(ORIGIN, PORT));
-    setup.set("upstreams.api.http.url", url);
-    setup.set("proxies.api.listen", format!("'127.0.0.1:{PORT}'"));
-    setup.set("proxies.api.upstream", "api");
-    setup.set("version", "2");
-}
-
-fn start_origin(world: World, body: &'static str) -> Content {
+fn serve_content(world: World, body: &'static str) -> Content {
     let content = Content::new(Cell::new(Some(body)));
-    let mut incoming = world.network().listen(Machine::address(ORIGIN, PORT));
     let served = content.clone();
-    spawn_local(async move {
-        while let Some((stream, _)) = incoming.recv().await {
-            spawn_local(serve(stream, served.clone()));
-        }
+    start_origin(world, move |_| {
+        let response = served
+            .get()
+            .map_or_else(outage, |body| ok("max-age=600", body));
+        (Duration::ZERO, response)
     });
     content
-}
-
-async fn serve(stream: TcpStream, content: Content) -> io::Result<()> {
-    let mut stream = BufReader::new(stream);
-    loop {
-        Message::read(&mut stream).await?;
-        let response = match content.get() {
-            Some(body) => Message::response(200)
-                .with("cache-control", "max-age=600")
-                .with_json(body),
-            None => Message::response(503).with_json("down"),
-        };
-        stream.write_all(&response.encode()).await?;
-    }
-}
-
-async fn get(world: World, node: NodeId, request: Message) -> io::Result<Message> {
-    let address = Machine::address(node, PORT).to_string();
-    let mut stream = BufReader::new(world.network().connect(CLIENTS, address).await?);
-    stream.write_all(&request.encode()).await?;
-    Message::read(&mut stream).await
 }

@@ -1,0 +1,135 @@
+//! How a proxy's calls affect each other, and what a distant leader adds to them.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+    time::Duration,
+};
+
+use anyhow::ensure;
+use futures::future::{try_join, try_join_all};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    NODES, all_but, leader, ms,
+    proxy_setup::{configure, get, ok, outage, start_origin},
+    script,
+};
+use crate::{
+    workloads::proxy::wire::Message,
+    world::{Script, Setup, World},
+};
+
+/// Two calls overlap, and the origin denies one of them. The response of the one that began later decides what an
+/// outage finds, although the denial arrives first.
+pub(super) fn overlapping_denial(setup: &mut Setup, world: World) -> Script {
+    configure(setup);
+    setup.set("proxies.api.withdraw_on", "[403]");
+    setup.set("proxies.api.fallback", "all");
+    script(world, async move {
+        let next = Rc::new(RefCell::new((Duration::ZERO, outage())));
+        let served = next.clone();
+        start_origin(world, move |_| served.borrow().clone());
+        let followers = all_but(leader(world).await);
+        // The first kind becomes a pending fill, and the second a copy.
+        for kind in ["max-age=600", "private"] {
+            for is_denial_later in [false, true] {
+                let path = format!("/{kind}/{is_denial_later}");
+                let reload = Message::request("GET", &path).with("cache-control", "no-cache");
+                let call = async |node, starts_after, response| {
+                    sleep(starts_after).await;
+                    next.replace(response);
+                    get(world, node, reload.clone()).await
+                };
+                call(followers[0], ms(2_000), (ms(0), ok("max-age=600", "old"))).await?;
+                let [denial_at, success_at] = if is_denial_later {
+                    [2_300, 2_000]
+                } else {
+                    [2_000, 2_300]
+                };
+                let denial = (ms(600), Message::response(403).with_json("denied"));
+                let (denied, answered) = try_join(
+                    call(followers[0], ms(denial_at), denial),
+                    call(followers[1], ms(success_at), (ms(1_500), ok(kind, "new"))),
+                )
+                .await?;
+                ensure!(denied.status() == 403, "{path} got {denied}");
+                ensure!(answered.body == "new", "{path} got {answered}");
+
+                let last = call(followers[0], ms(2_000), (ms(0), outage())).await?;
+                let expected = if is_denial_later { "down" } else { "new" };
+                ensure!(last.body == expected, "the outage of {path} got {last}");
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Some items hang, which shortens the wait for the others. One that works is still fetched in time, while slow calls
+/// fill the default queue.
+pub(super) fn beside_a_hang(setup: &mut Setup, world: World) -> Script {
+    const HUNG: usize = 3;
+    const SLOW: usize = 100;
+    configure(setup);
+    script(world, async move {
+        let has_hang = Rc::new(Cell::new(false));
+        let is_hanging = has_hang.clone();
+        start_origin(world, move |request| {
+            let (delay, body) = match request.target() {
+                _ if !is_hanging.get() => (0, "old"),
+                "/items/working" => (0, "new"),
+                target if target.starts_with("/items/") => (60_000, "new"),
+                _ => (900, "new"),
+            };
+            (ms(delay), ok("max-age=1, must-revalidate", body))
+        });
+        let node = leader(world).await;
+        let read = async |path: String| get(world, node, Message::request("GET", &path)).await;
+        let read_all = |folder: &'static str, count: usize| {
+            try_join_all((0..count).map(move |number| read(format!("/{folder}/{number}"))))
+        };
+        sleep(ms(2_000)).await;
+        read("/items/working".into()).await?;
+        try_join(read_all("items", HUNG), read_all("slow", SLOW)).await?;
+        sleep(ms(3_000)).await;
+
+        has_hang.set(true);
+        read_all("items", HUNG).await?;
+        let working = async {
+            sleep(ms(50)).await;
+            read("/items/working".into()).await
+        };
+        let (_, response) = try_join(read_all("slow", SLOW), working).await?;
+        ensure!(response.body == "new", "the working item got {response}");
+        Ok(())
+    })
+}
+
+/// A miss takes one round trip to a distant leader in the same region. The other nodes still make no call for its URL.
+pub(super) fn distant_leader(setup: &mut Setup, world: World) -> Script {
+    const ROUND_TRIP: Duration = ms(40);
+    configure(setup);
+    script(world, async move {
+        let calls = Rc::new(Cell::new(0));
+        let counted = calls.clone();
+        start_origin(world, move |_| {
+            counted.set(counted.get() + 1);
+            (Duration::ZERO, ok("max-age=600", "body"))
+        });
+        let first = leader(world).await;
+        let caller = all_but(first)[0];
+        world.delay(caller, first, ROUND_TRIP / 2);
+        sleep(ms(10_000)).await;
+        // This opens the connections.
+        get(world, caller, Message::request("GET", "/first")).await?;
+        sleep(ms(100)).await;
+
+        let began = Instant::now();
+        get(world, caller, Message::request("GET", "/page")).await?;
+        let took = began.elapsed();
+        ensure!(took < 2 * ROUND_TRIP, "the miss took {took:?}");
+        try_join_all(NODES.map(|node| get(world, node, Message::request("GET", "/page")))).await?;
+        ensure!(calls.get() == 2, "two URLs took {} calls", calls.get());
+        Ok(())
+    })
+}
