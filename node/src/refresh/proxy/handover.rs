@@ -13,6 +13,7 @@ use super::{
     Disposition,
     commit::{FillOutcome, KeyFill},
     decide::{
+        route::Prospect,
         share::Audience,
         store::{self, FillOrder, Handover, Uncommitted},
     },
@@ -276,9 +277,10 @@ impl Call<'_> {
             // A node without the shard cannot keep a fill for its next read.
             replaces_entry: self.stored.is_some() && shard.is_held,
             leader: shard.leader_place(calls.node()),
-            leader_trip: shard.held().map_or(Duration::ZERO, |replica| {
-                2 * calls.node().time_to_leader(replica)
-            }),
+            claim_trip: shard
+                .held()
+                .filter(|_| self.purpose.prospect() == Prospect::Reusable)
+                .map(|replica| 2 * calls.node().time_to_leader(replica)),
             round_trip: shard.replica.pace().round_trip,
             soft_timeout: rules.policy.soft_timeout,
             hard_timeout: rules.policy.hard_timeout,

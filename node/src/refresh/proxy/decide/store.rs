@@ -15,7 +15,7 @@ use crate::refresh::{
 const LIFETIME_SHARE: u32 = 4;
 /// How long readers wait for the leader to take a pending fill, so that their next request finds it on any node.
 const RECEIPT_WAIT: Duration = Duration::from_millis(250);
-/// They do not wait for a more distant leader. The call's claim then holds such a request until the fill arrives.
+/// They do not wait for a more distant leader if the call has a claim, which holds that request until the fill arrives.
 const RECEIPT_TRIP_MAX: Duration = Duration::from_millis(20);
 
 /// A response whose entry has yet to be committed.
@@ -32,8 +32,8 @@ pub(crate) struct Uncommitted {
     /// The key had an entry before.
     pub(crate) replaces_entry: bool,
     pub(crate) leader: LeaderPlace,
-    /// The round trip from this node to the leader.
-    pub(crate) leader_trip: Duration,
+    /// The round trip from this node to the leader, if the call has made a claim there.
+    pub(crate) claim_trip: Option<Duration>,
     /// The round trip within the shard.
     pub(crate) round_trip: Duration,
     pub(crate) soft_timeout: Duration,
@@ -85,7 +85,8 @@ pub(crate) fn handover(fill: &Uncommitted) -> Handover {
             // Another node would not look for a response that only replaces one which was never reusable.
             let is_sought =
                 fill.leader == LeaderPlace::Near && !(lifetime.is_zero() && fill.replaces_entry);
-            let wait = if is_sought && fill.leader_trip <= RECEIPT_TRIP_MAX {
+            let is_distant = fill.claim_trip.is_some_and(|trip| trip > RECEIPT_TRIP_MAX);
+            let wait = if is_sought && !is_distant {
                 RECEIPT_WAIT
             } else {
                 Duration::ZERO
@@ -142,7 +143,7 @@ mod tests {
             is_urgent: false,
             replaces_entry: false,
             leader: LeaderPlace::Near,
-            leader_trip: ms(1),
+            claim_trip: Some(ms(1)),
             round_trip: ms(10),
             soft_timeout: ms(100),
             hard_timeout: ms(4_000),
@@ -179,7 +180,7 @@ mod tests {
             ),
             (
                 Uncommitted {
-                    leader_trip: ms(40),
+                    claim_trip: Some(ms(40)),
                     ..first
                 },
                 pending(500, 0),
