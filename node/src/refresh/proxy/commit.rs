@@ -78,12 +78,14 @@ impl OriginCalls {
         let mut outcome = FillOutcome::Failed;
         let mut last_attempt = None;
         let mut is_unapplied = false;
+        // Unless it is being served, nothing shows it to an earlier call's fill, which would take its place in the group.
+        within = within.filter(|_| self.flights.failover.pending(replica, &fill.key).is_some());
         for _ in 0..ATTEMPTS {
             let (order, revision) = self.order_of(replica, fill).await;
             let term = KeyShard::held_by(replica).term(node);
             outcome = match order {
                 FillOrder::Superseded => FillOutcome::Superseded,
-                FillOrder::Overwritten => FillOutcome::Refused,
+                FillOrder::Deleted | FillOrder::Overwritten => FillOutcome::Refused,
                 _ if term == NO_TERM => return FillOutcome::NoLeader,
                 _ => outcome,
             };

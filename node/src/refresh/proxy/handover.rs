@@ -22,9 +22,12 @@ use super::{
     leader::{LeaderLink, PROGRESS_INTERVAL},
     table::Received,
 };
-use crate::refresh::{
-    FetchOutcome, FetchReport, PendingFill, fetch::flight::call::CallResult,
-    scheduler::extend::extend_if_reloaded,
+use crate::{
+    policy::millis,
+    refresh::{
+        FetchOutcome, FetchReport, PendingFill, fetch::flight::call::CallResult,
+        scheduler::extend::extend_if_reloaded,
+    },
 };
 
 /// A larger body takes longer to send than to commit, and the next one may need its buffer.
@@ -111,14 +114,21 @@ impl Call<'_> {
 
     /// Returns the commit of a value, or else that of the entry's deletion.
     pub(super) fn fill_of(&self, prepared: Option<&CallResult>) -> KeyFill {
-        let result = match prepared {
-            Some(prepared) => self.attempt().result(prepared, Duration::ZERO).0,
-            None => commit_fetch::Result::Withdrawn(Withdrawn::default()),
+        let (result, lag) = match prepared {
+            Some(prepared) => (
+                self.attempt().result(prepared, Duration::ZERO).0,
+                Duration::ZERO,
+            ),
+            // A follower's log time lags. That must not let an earlier call's response outlive a denial.
+            None => (
+                commit_fetch::Result::Withdrawn(Withdrawn::default()),
+                self.calls.node().time_to_leader(&self.shard.replica),
+            ),
         };
         KeyFill {
             key: self.listed.key.clone(),
             revision: self.start.revision,
-            started_at: self.start.log_time,
+            started_at: self.start.log_time + millis(lag),
             result,
             base: self.stored.as_ref().map(|stored| stored.entry.view.clone()),
             fetched_by: self.shard.replica.node_id(),
@@ -187,9 +197,11 @@ impl Call<'_> {
         let Some(replica) = self.shard.held() else {
             return true;
         };
-        replica.leads().is_none()
-            && (fill.is_withdrawal()
-                || self.calls.order_of(replica, fill).await.0 == FillOrder::Overwritten)
+        // Two nodes that held large bodies could wait for each other's commit budget.
+        if replica.leads().is_some() || fill.bytes() > PENDING_BYTES_MAX {
+            return false;
+        }
+        fill.is_withdrawal() || self.calls.order_of(replica, fill).await.0 == FillOrder::Deleted
     }
 
     /// Records the outcome of a fill, and describes it for a flight that waits for the call.

@@ -29,7 +29,9 @@ pub enum EntryChange {
         is_stale: bool,
     },
     Invalidated,
-    /// The key was set, touched or deleted.
+    /// The key alone was deleted, by a client or by another fetch's withdrawal.
+    Deleted,
+    /// The key was set, touched, or deleted with others.
     Written,
 }
 
@@ -287,6 +289,7 @@ impl Replica {
                 (ChangeKind::Key(fetch), ChangeCause::Refresh) => fetch
                     .view()
                     .map_or(EntryChange::Written, |view| EntryChange::fetch_of(&view)),
+                (ChangeKind::Key(_), ChangeCause::Delete) => EntryChange::Deleted,
                 _ => EntryChange::Written,
             };
             changes.push((change.revision, effect));

@@ -65,6 +65,8 @@ pub(crate) enum FillOrder {
     Invalidated,
     /// A later call has a result.
     Superseded,
+    /// It is refused, unless the leader knows the deletion as an earlier call's withdrawal.
+    Deleted,
     Overwritten,
 }
 
@@ -110,6 +112,7 @@ pub(crate) fn handover(fill: &Uncommitted) -> Handover {
 pub(crate) fn order(fill: FillTimes, changes: impl IntoIterator<Item = EntryChange>) -> FillOrder {
     let effect = |change| match change {
         EntryChange::Written => FillOrder::Overwritten,
+        EntryChange::Deleted => FillOrder::Deleted,
         EntryChange::Invalidated => FillOrder::Invalidated,
         EntryChange::Fetched { stored_at, .. } if stored_at < fill.started_at => FillOrder::Current,
         EntryChange::Fetched { fetched_at, .. } if fetched_at > fill.fetched_at + ROUNDING_MS => {
@@ -238,7 +241,7 @@ mod tests {
 
     #[test]
     fn fill_yields_only_to_writes_and_later_calls() {
-        use EntryChange::{Invalidated, Written};
+        use EntryChange::{Deleted, Invalidated, Written};
         let fetch = |fetched_at, stored_at| EntryChange::Fetched {
             fetched_at,
             stored_at,
@@ -277,6 +280,8 @@ mod tests {
                 FillOrder::Invalidated,
             ),
             (fill, vec![demotion], FillOrder::Invalidated),
+            (fill, vec![Deleted, Invalidated], FillOrder::Deleted),
+            (fill, vec![Written, Deleted], FillOrder::Overwritten),
             (
                 fill,
                 vec![Written, fetch(800, 1_200)],

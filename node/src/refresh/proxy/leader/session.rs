@@ -350,7 +350,12 @@ impl Session {
         let (reply, replied) = oneshot::channel();
         self.calls.node().spawn("commit fill", async move {
             let _running = calls.state().commits.begin(&fill.key, replica.shard());
-            let _room = queue.reserve_commit_budget(fill.bytes()).await;
+            // A withdrawn response is served for as long as its deletion waits.
+            let _room = if fill.is_withdrawal() {
+                None
+            } else {
+                queue.reserve_commit_budget(fill.bytes()).await
+            };
             let view = within.and_then(|_| fill.view_at(replica.now()));
             let pending = view.map(|view| PendingFill::new(view, Duration::ZERO));
             let served = pending.and_then(|pending| calls.serve_fill(&replica, &fill, &pending));
