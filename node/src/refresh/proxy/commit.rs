@@ -78,8 +78,6 @@ impl OriginCalls {
         let mut outcome = FillOutcome::Failed;
         let mut last_attempt = None;
         let mut is_unapplied = false;
-        // Unless it is being served, nothing shows it to an earlier call's fill, which would take its place in the group.
-        within = within.filter(|_| self.flights.failover.pending(replica, &fill.key).is_some());
         for _ in 0..ATTEMPTS {
             let (order, revision) = self.order_of(replica, fill).await;
             let term = KeyShard::held_by(replica).term(node);
@@ -209,6 +207,12 @@ impl OriginCalls {
             fill: pending.clone(),
             outcome: FillOutcome::Failed,
         })
+    }
+
+    /// Returns whether other calls can find a fill that is being served. A change to its key hides it, so it must
+    /// then neither wait for a group nor give up its claim.
+    pub(super) fn is_visible(&self, replica: &Replica, fill: &KeyFill) -> bool {
+        self.flights.failover.pending(replica, &fill.key).is_some()
     }
 
     fn is_superseded(&self, replica: &Replica, fill: &KeyFill) -> bool {

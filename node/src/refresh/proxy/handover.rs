@@ -165,7 +165,8 @@ impl Call<'_> {
         let Some(replica) = shard.held() else {
             return FillOutcome::Failed;
         };
-        let within = within.filter(|_| replica.leads().is_some());
+        let within =
+            within.filter(|_| replica.leads().is_some() && calls.is_visible(replica, fill));
         // Only the commit shows other nodes a response that is no pending fill of the leader.
         let hold_claim = async {
             let progress = CallProgress {

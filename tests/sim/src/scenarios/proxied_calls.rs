@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use futures::future::{try_join, try_join_all};
+use futures::future::{try_join, try_join_all, try_join3};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     workloads::proxy::wire::Message,
-    world::{Script, Setup, World},
+    world::{NodeId, Script, Setup, World},
 };
 
 /// Two calls overlap, and the origin denies one of them. The response of the one that began later decides what an
@@ -59,6 +59,48 @@ pub(super) fn overlapping_denial(setup: &mut Setup, world: World) -> Script {
                 let last = call(followers[0], ms(2_000), (ms(0), outage())).await?;
                 let expected = if is_denial_later { "down" } else { "new" };
                 ensure!(last.body == expected, "the outage of {path} got {last}");
+            }
+        }
+        Ok(())
+    })
+}
+
+/// A write overtakes a URL's first call, for which another node waits with a request for another variant. An outage
+/// finds both variants.
+pub(super) fn overtaken_variant(setup: &mut Setup, world: World) -> Script {
+    configure(setup);
+    setup.set("proxies.api.allow_writes", "true");
+    script(world, async move {
+        let is_down = Rc::new(Cell::new(false));
+        let fails = is_down.clone();
+        start_origin(world, move |request| match request.header("user-agent") {
+            _ if fails.get() => (Duration::ZERO, outage()),
+            Some(agent) => (ms(1_000), ok("max-age=0", agent).with("vary", "user-agent")),
+            None => (Duration::ZERO, ok("no-store", "written")),
+        });
+        leader(world).await;
+        let send = async |node, starts_after, request| {
+            sleep(ms(starts_after)).await;
+            get(world, node, request).await
+        };
+        let read = |node: NodeId, agent: &str| {
+            Message::request("GET", &format!("/page/{node}")).with("user-agent", agent)
+        };
+        for node in NODES {
+            let write = Message::request("POST", &format!("/page/{node}?edit")).with_json("{}");
+            try_join3(
+                send(node, 2_000, read(node, "first")),
+                send(all_but(node)[0], 2_100, read(node, "second")),
+                send(node, 2_300, write),
+            )
+            .await?;
+        }
+        sleep(ms(2_000)).await;
+        is_down.set(true);
+        for node in NODES {
+            for agent in ["first", "second"] {
+                let response = get(world, node, read(node, agent)).await?;
+                ensure!(response.body == agent, "{agent} on n{node} got {response}");
             }
         }
         Ok(())

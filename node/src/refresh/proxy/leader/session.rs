@@ -359,7 +359,8 @@ impl Session {
             let view = within.and_then(|_| fill.view_at(replica.now()));
             let pending = view.map(|view| PendingFill::new(view, Duration::ZERO));
             let served = pending.and_then(|pending| calls.serve_fill(&replica, &fill, &pending));
-            let commit = calls.commit(&replica, &fill, within);
+            let served = served.filter(|_| calls.is_visible(&replica, &fill));
+            let commit = calls.commit(&replica, &fill, within.filter(|_| served.is_some()));
             match served {
                 Some(mut served) => {
                     claim.into_iter().for_each(HeldClaim::give_back);
