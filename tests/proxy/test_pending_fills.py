@@ -132,6 +132,18 @@ def test_third_node_finds_a_pending_fill(api, roles, finds):
         assert len(api.seen(path)) == 1
 
 
+def test_backoff_outlasts_the_commit_of_a_pending_fill(api, roles):
+    node, _ = roles
+    for _ in range(ROUNDS):
+        path = pending_path(api, node, (200, {}, b"first"))
+        api.routes[path] = (503, {}, b"down")
+        assert call(node.proxy_port, path).body == b"first"
+        # This read waits for the commit.
+        assert call(node.proxy_port, path, Cache_Control="only-if-cached").body == b"first"
+        assert call(node.proxy_port, path).body == b"first"
+        assert len(api.seen(path)) == 2
+
+
 def write(node, path):
     assert call(node.proxy_port, path, "PUT", b"second").status == 200
 

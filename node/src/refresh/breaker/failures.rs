@@ -27,6 +27,7 @@ use crate::{
     access_times::own_key,
     policy::{Policy, millis},
     refresh::{
+        ROUNDING_MS,
         denials::is_denial_status,
         status_map::{StatusGuard, StatusMap},
     },
@@ -132,6 +133,13 @@ impl FailureTracker {
             .into_iter()
             .flatten()
             .max_by_key(|failure| failure.at_ms)
+    }
+
+    /// Returns the key's last failure, if that came while `view` was a pending fill, which has no version.
+    pub(crate) fn last_while_pending(&self, key: &Key, view: &View) -> Option<Failure> {
+        let entry = self.published.read(key)?;
+        let of = entry.of.filter(|of| of.version == 0)?;
+        (view.timeline().fetched_at <= of.at + ROUNDING_MS).then_some(entry.failure)
     }
 
     /// Returns whether an explicit refresh of the value may have failed. The log does not say which

@@ -360,6 +360,12 @@ impl OriginCalls {
             request: Some(request),
         };
         let mut evidence = self.flights.breakers.evidence_for_reader(replica, &fetch);
+        // The commit of a pending fill must not end its backoff.
+        evidence.key_failure = evidence.key_failure.or_else(|| {
+            let view = fetch.view?;
+            let gate = &self.flights.queues.get(&policy.upstream).gate;
+            gate.failures.last_while_pending(key, view)
+        });
         let now = replica.now();
         let fallback = stored.filter(|stored| falls_back && stored.live().is_some());
         evidence.overrides_backoff = evidence.key_failure.is_some_and(|failure| match fallback {
