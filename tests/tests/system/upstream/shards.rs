@@ -11,7 +11,7 @@ use holdfast_tests::{
 };
 use tokio::task::JoinSet;
 
-use super::outages::until_listed;
+use super::outages::{listed, until_listed};
 use crate::{in_process, users};
 
 const SHARDS: u32 = 3;
@@ -138,6 +138,16 @@ async fn breaker_opened_by_one_leader_stops_the_others() -> anyhow::Result<()> {
         .until("the probes succeed", async || {
             let reads = join_all(others.iter().map(|key| client.get(key).into_future())).await;
             reads.iter().all(Result::is_ok)
+        })
+        .await?;
+    // After one answer, reads pass the breaker without being probes. They may have left no key to probe with.
+    let mut number = 10_000;
+    cluster
+        .until("further misses close the breaker", async || {
+            number += 1;
+            let is_read = client.get(format!("user/{number}")).await.is_ok();
+            let upstream = listed(&client).await;
+            is_read && upstream.is_ok_and(|upstream| upstream.breaker == BreakerState::Closed)
         })
         .await?;
     until_listed(&cluster, |upstream| {

@@ -25,7 +25,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// More than a breaker needs to see.
 const KEYS: usize = 40;
 
-async fn listed(client: &Client) -> anyhow::Result<Upstream> {
+pub(super) async fn listed(client: &Client) -> anyhow::Result<Upstream> {
     let listed = client.upstreams().list().await?;
     listed.into_iter().next().context("no upstream")
 }
