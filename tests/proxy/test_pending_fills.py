@@ -132,8 +132,8 @@ def test_third_node_finds_a_pending_fill(api, roles, finds):
         assert len(api.seen(path)) == 1
 
 
-def test_followers_backoff_outlasts_the_commit_of_a_pending_fill(api, nodes):
-    node, *_ = leader_last(nodes)
+def test_backoff_outlasts_the_commit_of_a_pending_fill(api, roles):
+    node, _ = roles
     for _ in range(ROUNDS):
         path = pending_path(api, node, (200, {}, b"first"))
         api.routes[path] = (503, {}, b"down")

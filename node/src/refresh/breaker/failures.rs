@@ -301,6 +301,15 @@ impl FailureTracker {
         self.known.lock().remove(key);
     }
 
+    /// Like [`Self::forget`], but keeps a failure that came after the response at `responded_at`.
+    pub(crate) fn forget_until(&self, key: &Key, responded_at: Millis) {
+        let mut known = self.known.lock();
+        let is_later = |(entry, _): &(FailureEntry, _)| entry.failure.at_ms > responded_at;
+        if !known.failures.get(key).is_some_and(is_later) {
+            known.remove(key);
+        }
+    }
+
     #[cfg(test)]
     pub(crate) fn locked(&self) -> impl Sized {
         self.known.lock()

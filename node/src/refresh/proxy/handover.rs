@@ -221,7 +221,10 @@ impl Call<'_> {
         let attempt = self.attempt();
         let is_value = !result.is_copy && !result.control.no_store;
         if !matches!(outcome, FillOutcome::Failed | FillOutcome::NoLeader) {
-            self.queue.gate.failures.forget(&listed.key);
+            // Another call may have failed while the fill was pending.
+            let responded_at = self.began_at + millis(responded_at.saturating_sub(self.start.at));
+            let failures = &self.queue.gate.failures;
+            failures.forget_until(&listed.key, responded_at);
         }
         let ended = match outcome {
             FillOutcome::NoLeader => {
