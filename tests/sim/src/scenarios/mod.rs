@@ -182,6 +182,7 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     pending_fill_outlives_its_leader => pending_fills::lost_leader(),
     read_after_a_reload_does_not_go_back => pending_fills::reload(),
     later_call_decides_over_a_denial => proxied_calls::overlapping_denial(),
+    slow_rejection_reaches_the_next_reader => proxied_calls::slow_rejection(),
     overtaken_fill_leads_to_another_variant => proxied_calls::overtaken_variant(),
     working_url_is_fetched_beside_a_hang => proxied_calls::beside_a_hang(),
     miss_takes_one_trip_to_a_distant_leader => proxied_calls::distant_leader(),

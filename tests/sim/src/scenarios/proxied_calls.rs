@@ -107,6 +107,30 @@ pub(super) fn overtaken_variant(setup: &mut Setup, world: World) -> Script {
     })
 }
 
+/// A URL takes longer than its readers wait. Once the origin rejects it, only the first reader gets the old response.
+pub(super) fn slow_rejection(setup: &mut Setup, world: World) -> Script {
+    configure(setup);
+    script(world, async move {
+        let next = Rc::new(RefCell::new(ok("max-age=1, must-revalidate", "old")));
+        let served = next.clone();
+        start_origin(world, move |_| (ms(6_000), served.borrow().clone()));
+        leader(world).await;
+        let read = async |node| {
+            sleep(ms(5_000)).await;
+            get(world, node, Message::request("GET", "/report")).await
+        };
+        read(0).await?;
+        next.replace(Message::response(401).with_json("revoked"));
+        let first = read(0).await?;
+        ensure!(first.body == "old", "the first reader got {first}");
+        for node in NODES {
+            let response = read(node).await?;
+            ensure!(response.status() == 401, "n{node} got {response}");
+        }
+        Ok(())
+    })
+}
+
 /// Some items hang, which shortens the wait for the others. One that works is still fetched in time, while slow calls
 /// fill the default queue.
 pub(super) fn beside_a_hang(setup: &mut Setup, world: World) -> Script {

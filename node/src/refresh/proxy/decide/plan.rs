@@ -6,11 +6,13 @@ use holdfast_proto::timeline::Millis;
 
 use crate::{
     policy::millis,
-    refresh::{BRIEF_WAIT, Failure, OriginHealth, StoredUse, breaker::health::Evidence},
+    refresh::{BRIEF_WAIT, Failure, Fault, OriginHealth, StoredUse, breaker::health::Evidence},
 };
 
 /// Covers the jitter of a quick origin, and a new connection to it.
 const LATENCY_MARGIN: Duration = Duration::from_millis(100);
+/// A read waits at most so many timeouts for a slow rejection.
+const REJECTION_TIMEOUTS_MAX: u32 = 4;
 
 /// What a request demands of a stored response.
 #[derive(Debug, Clone, Copy)]
@@ -158,11 +160,24 @@ pub(crate) fn plan(
         Some(_) => return Plan::Reuse,
     };
     let falls_back = demand.fallback != StoredUse::Never && (live.is_some() || demand.has_stored);
+    let evidence = evidence(falls_back);
+    // A rejection is not stored, so no caller would ever see it if each left its call before it came.
+    let is_rejected = evidence.key_failure.is_some_and(|failure| {
+        failure.status != 0 && Fault::of_refusal(&failure, now).is_rejection()
+    });
+    let wait_limit = live
+        .filter(|_| is_rejected && wait_limit == limits.hard_timeout)
+        .filter(|entry| entry.was_slow(wait_limit))
+        .map_or(wait_limit, |entry| {
+            entry
+                .usual_wait()
+                .min(wait_limit.saturating_mul(REJECTION_TIMEOUTS_MAX))
+        });
     let evidence = Evidence {
         wait_limit,
         // A response under another key, such as the GET's for a HEAD, predicts nothing.
         usual_wait: live.map_or(BRIEF_WAIT, LiveEntry::usual_wait),
-        ..evidence(falls_back)
+        ..evidence
     };
     let patience = match (OriginHealth::of(&evidence, now), demand.fallback) {
         (OriginHealth::Unavailable(failure), _) => return Plan::Refuse(failure),
@@ -315,6 +330,34 @@ mod tests {
             healthy(PLAIN, Some(ENTRY), network_first, 5_000),
             Plan::Reuse
         );
+    }
+
+    #[test]
+    fn read_waits_for_a_slow_origin_that_has_rejected_it() {
+        let patience = |took, status, limits: WaitLimits| {
+            let entry = LiveEntry {
+                changed_at: took,
+                ..ENTRY
+            };
+            let evidence = Evidence {
+                key_failure: Some(Failure::denial(status, 0)),
+                overrides_backoff: true,
+                ..Evidence::default()
+            };
+            terms(plan(&PLAIN, Some(&entry), &limits, |_| evidence, EXPIRED)).patience
+        };
+        let impatient = WaitLimits {
+            refresh_wait: SECOND,
+            ..LIMITS
+        };
+        assert_eq!(
+            patience(6_000, 401, LIMITS),
+            Some(12 * SECOND + LATENCY_MARGIN)
+        );
+        assert_eq!(patience(9_000, 401, LIMITS), Some(4 * TIMEOUT));
+        assert_eq!(patience(50, 401, LIMITS), Some(TIMEOUT));
+        assert_eq!(patience(6_000, 503, LIMITS), Some(TIMEOUT));
+        assert_eq!(patience(6_000, 401, impatient), Some(SECOND));
     }
 
     #[test]
