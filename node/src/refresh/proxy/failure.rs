@@ -127,8 +127,8 @@ impl<'a> Call<'a> {
                 self.observe(fault.as_ref(), Duration::ZERO, causes, permit);
             }
             Some(permit) => self.observe(fault.as_ref(), took, causes, permit),
-            None if fault.is_none() => self.record(Observation::Answered(took)),
-            None => {}
+            None if fault.as_ref().is_some_and(indicates_outage) => {}
+            None => self.record(Observation::Answered(took)),
         }
     }
 
