@@ -147,14 +147,18 @@ impl Waiter<'_> {
                 .map_or_else(|| shard.replica.now(), |entry| entry.read_at);
             let live = entry.map(|entry| rules.live_entry(&read.key, &entry.view, now));
             let evidence = |falls_back| {
-                calls.evidence(
+                let mut evidence = calls.evidence(
                     &read.key,
                     &read.request,
                     falls_back,
                     &shard.replica,
                     &rules,
                     stored.as_ref(),
-                )
+                );
+                // Only the claim shows such a node whether a write has just reached the origin.
+                evidence.is_outside_outage |=
+                    !shard.is_held && stored.is_none() && evidence.may_follow_write;
+                evidence
             };
             let mut terms = match plan::plan(
                 &read.demand(),
