@@ -6,9 +6,9 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use futures::future::{try_join, try_join_all, try_join3};
-use tokio::time::{Instant, sleep};
+use tokio::time::{sleep, timeout};
 
 use super::{
     NODES, all_but, leader, ms,
@@ -190,10 +190,10 @@ pub(super) fn distant_leader(setup: &mut Setup, world: World) -> Script {
         get(world, caller, Message::request("GET", "/first")).await?;
         sleep(ms(100)).await;
 
-        let began = Instant::now();
-        get(world, caller, Message::request("GET", "/page")).await?;
-        let took = began.elapsed();
-        ensure!(took < 2 * ROUND_TRIP, "the miss took {took:?}");
+        let miss = get(world, caller, Message::request("GET", "/page"));
+        timeout(2 * ROUND_TRIP, miss)
+            .await
+            .context("the miss took two round trips")??;
         try_join_all(NODES.map(|node| get(world, node, Message::request("GET", "/page")))).await?;
         ensure!(calls.get() == 2, "two URLs took {} calls", calls.get());
         Ok(())
