@@ -41,9 +41,10 @@ impl Proxy {
         let refresher = &self.node.refresher;
         let answer = &entry.answer;
         let key = lookup.key();
-        // A response can be due on arrival. That is no reason to fetch it again.
-        let is_due =
-            answer.refresh_due && provenance == Provenance::Cache && !self.is_held_back(answer);
+        // A response can be due on arrival, and a read of an expired one has already asked for a call.
+        let is_reused =
+            provenance == Provenance::Cache && answer.state() != v1::State::StaleOnError;
+        let is_due = answer.refresh_due && is_reused && !self.is_held_back(answer);
         refresher.reads().note_answer(key, answer, is_due);
         let is_stale = answer.state() != v1::State::Fresh && !entry.is_copy();
         if let Some(past) = answer.ttl_ms.filter(|ttl| *ttl <= 0 && is_stale) {
@@ -60,9 +61,7 @@ impl Proxy {
                 replica.cut_off_for().is_some() || refresher.context().is_failing_over(&replica)
             })
         };
-        // A read of an expired entry has already asked for a call.
-        let is_reused = answer.state() != v1::State::StaleOnError;
-        if is_due && is_reused && !answer.refreshing && (lookup.is_callers() || is_cut_off()) {
+        if is_due && !answer.refreshing && (lookup.is_callers() || is_cut_off()) {
             self.refresh_with(lookup, entry);
         }
     }

@@ -82,9 +82,9 @@ impl CallStats {
         }
     }
 
-    /// Returns when the latest call ended, if it failed.
-    pub(crate) fn latest_if_failed(&self) -> Option<Millis> {
-        let failed_at = self.last_failure.map(|(_, at)| at);
+    /// Returns when the latest call ended, if it failed. Another node's call may have failed `elsewhere`.
+    pub(crate) fn latest_if_failed(&self, elsewhere: Option<Millis>) -> Option<Millis> {
+        let failed_at = self.last_failure.map(|(_, at)| at).max(elsewhere);
         failed_at.filter(|_| failed_at > self.last_success)
     }
 

@@ -92,15 +92,19 @@ impl ReadTracker {
                     .access_times
                     .record(hashed, read_at, ReadScale::Unscored);
             };
-            let scale = match replica.in_memory(key) {
-                InMemory::Found(view) => ReadScale::of(&view),
-                InMemory::Absent | InMemory::Unknown => ReadScale::Assumed(millis(policy.ttl)),
+            let view = match replica.in_memory(key) {
+                InMemory::Found(view) => Some(view),
+                InMemory::Absent | InMemory::Unknown => None,
             };
+            let assumed = ReadScale::Assumed(millis(policy.ttl));
+            let scale = view.as_ref().map_or(assumed, ReadScale::of);
             self.access_times.record(KeyHash::of(key), read_at, scale);
             // A key that was not due when it was read may have become due in transit.
             let cause = match policy.refresh {
                 _ if due => FetchCause::Requested,
                 Refresh::Never => return,
+                // The reader of an expired entry has asked for a call itself.
+                _ if view.is_some_and(|view| read_at >= view.timeline().stale_until()) => return,
                 _ if rules.policy_set().explicit(key).refreshes_by_rate => FetchCause::Due,
                 _ => FetchCause::Requested,
             };

@@ -322,7 +322,7 @@ impl Scheduler {
                     RELEASED_PER_POLL
                 }
             };
-            if is_probed_by_callers(&rules, &queue, now) {
+            if is_probed_by_callers(&rules, &queue, None, now) {
                 continue;
             }
             for key in queue.gate.failures.retries(now, retries) {
@@ -505,9 +505,13 @@ impl Scheduler {
         key: &Key,
     ) -> bool {
         let queue = self.queues.get(&policy.upstream);
-        is_probed_by_callers(rules, &queue, replica.now())
-            && matches!(replica.in_memory(key), InMemory::Found(view)
-                if queue.gate.failures.last(key, Some(&view)).is_some())
+        let InMemory::Found(view) = replica.in_memory(key) else {
+            return false;
+        };
+        let failure = queue.gate.failures.last(key, Some(&view));
+        failure.is_some_and(|failure| {
+            is_probed_by_callers(rules, &queue, Some(failure.at_ms), replica.now())
+        })
     }
 
     /// Counts a fetched value that has come due without a read.
@@ -541,9 +545,15 @@ impl Scheduler {
 
 /// Returns whether a proxy's origin is failing, and its callers' requests will show when it has recovered. No
 /// breaker holds those back, so retries would give the origin more calls than it gets without a cache.
-fn is_probed_by_callers(rules: &Rules, queue: &FetchQueue, now: Millis) -> bool {
+/// `key_failed_at` may be the failure of another node's call.
+fn is_probed_by_callers(
+    rules: &Rules,
+    queue: &FetchQueue,
+    key_failed_at: Option<Millis>,
+    now: Millis,
+) -> bool {
     let upstream = &**queue.upstream();
-    let failed_at = queue.gate.calls().latest_if_failed();
+    let failed_at = queue.gate.calls().latest_if_failed(key_failed_at);
     let mut proxies = rules.policy_set().node.proxies.iter();
     failed_at.is_some_and(|at| now.abs_diff(at) < PROBED_FOR_MS)
         && proxies.any(|proxy| *proxy.upstream == *upstream && !proxy.breaker_refuses_misses())
