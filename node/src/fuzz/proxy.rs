@@ -2,9 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::upstream::http::reverse::{
-    EncodedResponse, PostBody, ProxyRequest, RequestSelectors, StoredResponse, graphql, key,
-};
+use crate::upstream::http::reverse::{EncodedResponse, ProxyRequest, StoredResponse, graphql, key};
 
 /// Decodes the input as a request, and as a response that follows one. Returns whether it is a request.
 pub fn proxy(input: &[u8]) -> bool {
@@ -28,13 +26,7 @@ pub fn proxy(input: &[u8]) -> bool {
     let target = key::without_dots(request.target.clone());
     if key::check_target(&request.target).is_ok() {
         assert_eq!(target, request.target);
-        let body = request.body.clone().map(PostBody::from);
-        let selectors = RequestSelectors {
-            headers: &request.headers,
-            body: body.as_ref(),
-            caller: request.caller.as_ref(),
-        };
-        let own = selectors.variant_key(&key::of_target("api", &target), b"");
+        let own = request.variant_key(&key::of_target("api", &target), b"", b"");
         assert!(request.is_for("api", &own));
         assert_eq!(key::is_callers(&own), request.caller.is_some());
     }

@@ -25,15 +25,15 @@ use crate::{
     refresh::{BRIEF_WAIT, EntryRef, PendingFill},
     request::{Answered, Delivery, Operation, ReplySpace, RequestInfo},
     telemetry::{methods, trace::Trace},
-    upstream::http::reverse::{EncodedResponse, ProxyRequest, StoredResponse, is_copy},
+    upstream::http::reverse::{
+        EncodedResponse, ProxyRequest, RequestSelectors, StoredResponse, is_copy,
+    },
 };
 
 /// The first response, its variant, and another if that has just changed its `Vary`.
 const GETS_MAX: usize = 3;
 /// How long the holders of a shard may be silent before a lookup fails at once. The origin can still be asked.
 const HOLDER_PATIENCE: Duration = Duration::from_secs(1);
-/// Begins the selection of a response to HEAD. It is part of a key's digest, and so a stored format.
-const HEAD_SELECTION: &[u8] = b":method, HEAD\n";
 
 /// The Gets of one request.
 #[derive(Clone)]
@@ -376,15 +376,14 @@ impl<'a> EntryLookup<'a> {
     }
 
     fn variant_key(&self, selection: &[u8]) -> Key {
-        let url = &self.request.access.key;
-        let selection = match (self.keyed_account(), selection) {
-            (account, _) if self.is_head => {
-                Cow::Owned([HEAD_SELECTION, account, selection].concat())
-            }
-            ([], only) | (only, []) => Cow::Borrowed(only),
-            (account, _) => Cow::Owned([account, selection].concat()),
+        let selectors = RequestSelectors {
+            headers: &self.request.head.headers,
+            account: self.keyed_account(),
+            is_head: self.is_head,
+            body: self.request.posted(),
+            caller: self.request.caller.as_ref(),
         };
-        self.request.selectors().variant_key(url, &selection)
+        selectors.variant_key(&self.request.access.key, selection)
     }
 
     /// Decodes a response, unless it is another account's.

@@ -76,8 +76,8 @@ use crate::{
     upstream::http::{
         Http,
         reverse::{
-            CallerCredentials, KnownVaries, PostBody, ProxyRequest, RequestSelectors, Upload,
-            fields, is_answer, judged_status, key,
+            CallerCredentials, KnownVaries, PostBody, ProxyRequest, Upload, fields, is_answer,
+            judged_status, key,
         },
     },
 };
@@ -368,13 +368,10 @@ impl ProxiedRequest {
             .get_or_init(|| self.settings().account(&self.head.headers))
     }
 
-    fn selectors(&self) -> RequestSelectors<'_> {
+    /// Returns the body of a POST that is a read.
+    fn posted(&self) -> Option<&PostBody> {
         let is_posted = self.head.method == Verb::POST && !self.access.is_write;
-        RequestSelectors {
-            headers: &self.head.headers,
-            body: is_posted.then_some(&self.body),
-            caller: self.caller.as_ref(),
-        }
+        is_posted.then_some(&self.body)
     }
 
     /// Returns the operation that holds the request's capacity. `upload` already holds that of its body.
@@ -406,7 +403,7 @@ impl ProxiedRequest {
         }
         let target = self.hidden.as_deref().unwrap_or(self.plain_target());
         ProxyRequest {
-            body: self.selectors().body.map(PostBody::to_bytes),
+            body: self.posted().map(PostBody::to_bytes),
             caller: self.caller.clone(),
             ..ProxyRequest::new(target, headers)
         }

@@ -17,6 +17,7 @@ use super::{
     fill::Call,
     leader::{LeaderLink, PROGRESS_INTERVAL},
     table::{ListedCall, Moment, Outcome},
+    variant::ShardRevisions,
 };
 use crate::{
     refresh::{
@@ -167,6 +168,11 @@ impl OriginCalls {
             queue.metrics.flight_started();
         }
         let own = self.moment(shard);
+        let revisions = if entry.as_ref().is_some_and(KeyEntry::is_live) {
+            ShardRevisions::default()
+        } else {
+            self.shard_revisions()
+        };
         let call = Call {
             calls: self,
             listed,
@@ -188,6 +194,7 @@ impl OriginCalls {
                 revision,
             },
             began_at: shard.replica.now(),
+            revisions,
             was_paused: false,
         };
         match call.admit() {

@@ -40,6 +40,7 @@ pub(super) struct Grant {
 }
 
 /// How a call reaches the origin.
+#[derive(Clone)]
 pub(super) struct OriginWay {
     /// The region whose endpoint comes first, in place of this node's.
     pub(super) region: Option<String>,

@@ -33,6 +33,7 @@ use super::{
     exchange::Exchange,
     leader::LeaderLink,
     table::{ListedCall, Moment, Received, Sharing},
+    variant::ShardRevisions,
 };
 use crate::{
     policy::{OnNotFound, OriginHeaders, accept::PreviousValue, millis},
@@ -74,6 +75,8 @@ pub(super) struct Call<'a> {
     pub(super) start: Moment,
     /// The time of the start by the flight's replica, which stands in for a shard that this node does not hold.
     pub(super) began_at: Millis,
+    /// Empty if the key has a response, since the call is then known to be for that variant.
+    pub(super) revisions: ShardRevisions,
     /// This process was paused during the exchange, so the response may have waited for long in its socket.
     pub(super) was_paused: bool,
 }
@@ -124,7 +127,10 @@ impl<'a> Call<'a> {
                 self.flight.set_overtaken();
                 FetchOutcome::NotLeading.into()
             }
-            (Ok(exchange), ..) => Box::pin(self.fill(exchange, link)).await,
+            (Ok(exchange), ..) => match self.variant_key(&exchange).await {
+                Some(variant) => Box::pin(self.fill_variant(variant, exchange, link)).await,
+                None => Box::pin(self.fill(exchange, link)).await,
+            },
             (Err(_), ..) => return,
         };
         let calls = self.calls;
@@ -274,7 +280,7 @@ impl<'a> Call<'a> {
     }
 
     /// Commits the response, its copy, or the deletion of the entry that it supersedes.
-    async fn fill(&self, mut exchange: Exchange, mut link: LeaderLink) -> FetchReport {
+    pub(super) async fn fill(&self, mut exchange: Exchange, mut link: LeaderLink) -> FetchReport {
         let listed = self.listed;
         let replica = self.flight.replica.clone();
         self.calls.state().errors.set(&listed.key, None);

@@ -45,6 +45,7 @@ mod reply;
 mod table;
 mod trial;
 pub(super) mod turn;
+mod variant;
 mod wait;
 mod withdrawals;
 

@@ -131,6 +131,97 @@ pub(super) fn slow_rejection(setup: &mut Setup, world: World) -> Script {
     })
 }
 
+/// Two slow calls for variants of a new URL overlap, so both begin under its first key. Each response is stored, but
+/// not as fresh if a write has overtaken it.
+pub(super) fn overlapping_variants(setup: &mut Setup, world: World) -> Script {
+    const URLS: usize = 12;
+    configure(setup);
+    setup.set("proxies.api.allow_writes", "true");
+    setup.plan.shards = 3;
+    script(world, async move {
+        let age = Rc::new(Cell::new("old"));
+        let served = age.clone();
+        start_origin(world, move |request| match request.header("user-agent") {
+            Some(agent) => {
+                let body = format!("{} {agent}", served.get());
+                (
+                    ms(8_000),
+                    ok("max-age=600", &body).with("vary", "user-agent"),
+                )
+            }
+            None => (Duration::ZERO, ok("no-store", "written")),
+        });
+        leader(world).await;
+        let send = async |node, starts_after, request| {
+            sleep(ms(starts_after)).await;
+            get(world, node, request).await
+        };
+        let read = |url: usize, agent: &str| {
+            Message::request("GET", &format!("/page/{url}")).with("user-agent", agent)
+        };
+        let is_written = |url: usize| url.is_multiple_of(2);
+        let fill = async |url: usize| {
+            let write = async {
+                if is_written(url) {
+                    let write = Message::request("POST", &format!("/page/{url}?edit"));
+                    send(2, 11_000, write.with_json("{}")).await?;
+                }
+                Ok(())
+            };
+            let first = send(0, 2_000, read(url, "first"));
+            try_join3(first, send(1, 7_000, read(url, "second")), write).await
+        };
+        try_join_all((0..URLS).map(fill)).await?;
+        age.set("new");
+        for url in 0..URLS {
+            let response = send(2, 100, read(url, "second")).await?;
+            if is_written(url) {
+                let status = response.header("cache-status").unwrap_or_default();
+                let is_current = response.body == "new second" || status.contains("STALE");
+                ensure!(is_current, "URL {url} got {response} after its write");
+                continue;
+            }
+            ensure!(response.body == "old second", "URL {url} got {response}");
+            let response = send(2, 0, read(url, "first")).await?;
+            ensure!(response.body == "old first", "URL {url} got {response}");
+        }
+        Ok(())
+    })
+}
+
+/// A follower's readers call a failing origin themselves. The leader adds no call to theirs.
+pub(super) fn failing_reads(setup: &mut Setup, world: World) -> Script {
+    configure(setup);
+    setup.set("policy_defaults.refresh", "on_access");
+    script(world, async move {
+        let is_down = Rc::new(Cell::new(false));
+        let added = Rc::new(Cell::new(0));
+        let (fails, counted) = (is_down.clone(), added.clone());
+        start_origin(world, move |request| {
+            if !fails.get() {
+                return (Duration::ZERO, ok("max-age=2", "old"));
+            }
+            if request.header("x-request-id").is_none() {
+                counted.set(counted.get() + 1);
+            }
+            (Duration::ZERO, outage())
+        });
+        let follower = all_but(leader(world).await)[0];
+        let read = Message::request("GET", "/page").with("x-request-id", "1");
+        sleep(ms(2_000)).await;
+        get(world, follower, read.clone()).await?;
+        sleep(ms(5_000)).await;
+        is_down.set(true);
+        for _ in 0..10 {
+            let response = get(world, follower, read.clone()).await?;
+            ensure!(response.body == "old", "a reader got {response}");
+            sleep(ms(700)).await;
+        }
+        ensure!(added.get() == 0, "the leader added {} calls", added.get());
+        Ok(())
+    })
+}
+
 /// Some items hang, which shortens the wait for the others. One that works is still fetched in time, while slow calls
 /// fill the default queue.
 pub(super) fn beside_a_hang(setup: &mut Setup, world: World) -> Script {

@@ -27,6 +27,8 @@ const SEALED_COPY_TYPE: &str = "application/vnd.holdfast.sealed-copy";
 /// Several times what hyper accepts, and far below the capacity of a `HeaderMap`.
 const FIELDS_MAX: usize = 1024;
 const USUAL_FIELDS: usize = 12;
+/// Begins the selection of a response to HEAD. It is part of a key's digest, and so a stored format.
+const HEAD_SELECTION: &[u8] = b":method, HEAD\n";
 /// The headers that give a POST's body its meaning. Origins do not list them in `Vary`.
 static POST_SELECTORS: [HeaderName; 4] = [
     header::CONTENT_TYPE,
@@ -61,6 +63,9 @@ pub struct PostBody {
 pub struct RequestSelectors<'a> {
     /// Without the caller's credentials.
     pub headers: &'a HeaderMap,
+    /// The values of the headers that separate accounts.
+    pub account: &'a [u8],
+    pub is_head: bool,
     /// `None` for a GET.
     pub body: Option<&'a PostBody>,
     pub caller: Option<&'a CallerCredentials>,
@@ -145,7 +150,13 @@ impl Deref for PostBody {
 impl RequestSelectors<'_> {
     /// Returns the key of the variant of `url` that has this selection.
     pub fn variant_key(&self, url: &Key, selection: &[u8]) -> Key {
-        let mut variant = Cow::Borrowed(selection);
+        let mut variant = match (self.account, selection) {
+            (account, _) if self.is_head => {
+                Cow::Owned([HEAD_SELECTION, account, selection].concat())
+            }
+            ([], only) | (only, []) => Cow::Borrowed(only),
+            (account, _) => Cow::Owned([account, selection].concat()),
+        };
         if let Some(body) = self.body {
             let variant = variant.to_mut();
             // No selection contains an empty line.
@@ -196,6 +207,19 @@ impl ProxyRequest {
             body: None,
             caller: None,
         }
+    }
+
+    /// Returns the key of the variant of `url` that has this selection, for the request's `account`.
+    pub fn variant_key(&self, url: &Key, account: &[u8], selection: &[u8]) -> Key {
+        let body = self.body.clone().map(PostBody::from);
+        let selectors = RequestSelectors {
+            headers: &self.headers,
+            account,
+            is_head: self.is_head,
+            body: body.as_ref(),
+            caller: self.caller.as_ref(),
+        };
+        selectors.variant_key(url, selection)
     }
 
     /// Returns whether the response goes to a cache that only one caller uses.
@@ -568,13 +592,7 @@ mod tests {
     }
 
     fn key_of(request: &ProxyRequest, url: &Key) -> Key {
-        let body = request.body.clone().map(PostBody::from);
-        let selectors = RequestSelectors {
-            headers: &request.headers,
-            body: body.as_ref(),
-            caller: request.caller.as_ref(),
-        };
-        selectors.variant_key(url, b"")
+        request.variant_key(url, b"", b"")
     }
 
     #[test]
