@@ -117,8 +117,13 @@ impl Call<'_> {
             let ended = progress.wait_for(|progress| progress.outcome.is_some());
             let outcome = ended.await.ok().and_then(|ended| ended.outcome.clone());
             own.respond(match outcome {
-                Some(Outcome::Response(received)) if received.sharing.is_none() => Received {
-                    disposition: received.disposition,
+                Some(Outcome::Response(received)) => Received {
+                    // The readers cannot take it from the entry of this call's key.
+                    disposition: match received.disposition {
+                        Disposition::Stored => Disposition::Storable,
+                        other => other,
+                    },
+                    age_ms: received.age_ms,
                     ..unshared
                 },
                 _ => unshared,
