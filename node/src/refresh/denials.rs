@@ -16,7 +16,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use holdfast_proto::{Key, Revision, peer::commit_fetch};
+use holdfast_proto::{Key, Revision, peer::commit_fetch, timeline::Millis};
 use parking_lot::Mutex;
 
 use crate::access_times::KeyHash;
@@ -36,6 +36,8 @@ pub(crate) struct Denials(Mutex<DenialTable>);
 pub(crate) struct Denial {
     pub(crate) status: u32,
     pub(crate) at: Duration,
+    /// The log time at which its call began. The removal must not fence a later call's response.
+    pub(crate) began_at: Millis,
     /// The version of the denied value.
     pub(crate) version: Revision,
     /// The commit that removes the value.
@@ -235,6 +237,7 @@ mod tests {
         let denial = Denial {
             status,
             at: second(at),
+            began_at: 0,
             version: 1,
             removal: commit_fetch::Result::Withdrawn(Default::default()),
         };

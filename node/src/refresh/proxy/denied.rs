@@ -187,7 +187,13 @@ impl OriginCalls {
             ..rules.attempt(self.node(), &flight, &queue, revision, Some(&entry))
         };
         let verdict = attempt
-            .doubt(&self.flights, &entry.view, status, removal.result.clone())
+            .doubt(
+                &self.flights,
+                &entry.view,
+                status,
+                removal.started_at,
+                removal.result.clone(),
+            )
             .await;
         (verdict, flight.committed().or(Some(entry.view.changed())))
     }

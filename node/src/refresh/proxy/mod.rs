@@ -80,7 +80,7 @@ pub(crate) struct ProxyState {
     /// The calls of all nodes, for the shards that this one leads.
     claims: ClaimTable,
     commits: RunningCommits,
-    withdrawals: Withdrawals,
+    pub(super) withdrawals: Withdrawals,
     readerless: ReaderlessBudgets,
     /// For each key whose last call failed: its request, and the error response if all callers may have it.
     errors: RecentKeys,

@@ -8,7 +8,7 @@ use holdfast_raft::{Clock, EntryChange};
 
 use super::recent::RecentKeys;
 
-pub(super) struct Withdrawals(RecentKeys);
+pub(in crate::refresh) struct Withdrawals(RecentKeys);
 
 impl Withdrawals {
     pub(super) fn new(clock: Clock) -> Self {
@@ -16,7 +16,7 @@ impl Withdrawals {
     }
 
     /// Records that the deletion at `revision` stands for a call that began at this log time.
-    pub(super) fn add(&self, shard: ShardId, revision: Revision, started_at: Millis) {
+    pub(in crate::refresh) fn add(&self, shard: ShardId, revision: Revision, started_at: Millis) {
         self.0
             .set(&id_of(shard, revision), Some(&started_at.to_le_bytes()));
     }

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, stream};
 use holdfast_proto::{
     Key,
     peer::{self, CommitFetch, command::Op, commit_fetch, outcome},
-    timeline::FOREVER,
+    timeline::{FOREVER, Millis},
     v1::FailureClass,
 };
 use holdfast_raft::View;
@@ -58,11 +58,13 @@ impl FetchAttempt<'_> {
         flights: &Flights,
         live: &View,
         status: u32,
+        began_at: Millis,
         removal: commit_fetch::Result,
     ) -> DenialVerdict {
         let denial = Denial {
             status,
             at: self.node.clock.monotonic(),
+            began_at,
             version: live.version(),
             removal,
         };
@@ -126,7 +128,16 @@ impl FetchAttempt<'_> {
         } else {
             commit_fetch::Result::Withdrawn(peer::Withdrawn::default())
         };
-        match self.doubt(flights, live, status, removal.clone()).await {
+        match self
+            .doubt(
+                flights,
+                live,
+                status,
+                not_found.answered_at,
+                removal.clone(),
+            )
+            .await
+        {
             DenialVerdict::CredentialRefused => return None,
             DenialVerdict::Doubted => {}
             DenialVerdict::Confirmed if is_stored || self.term == NO_TERM => {
@@ -278,6 +289,7 @@ impl Flights {
                 }
                 _ => {}
             }
+            let is_withdrawal = matches!(removal, commit_fetch::Result::Withdrawn(_));
             let op = Op::CommitFetch(CommitFetch {
                 key: key.clone().into(),
                 fetch_started_revision: started,
@@ -285,9 +297,12 @@ impl Flights {
                 result: Some(removal),
                 fetched_by: replica.node_id(),
             });
-            let written = commit(&replica, op).await;
-            if !matches!(written, Ok(Some(outcome::Result::Done(_)))) {
+            let Ok(Some(outcome::Result::Done(done))) = commit(&replica, op).await else {
                 return;
+            };
+            if is_withdrawal {
+                let withdrawals = &self.proxies.withdrawals;
+                withdrawals.add(replica.shard(), done.revision, denial.began_at);
             }
         }
         queue.denials.forget(&key);
