@@ -376,7 +376,10 @@ impl OriginCalls {
             }
             None => !self.refuses_miss(key, request, rules, &failure),
         });
-        evidence.is_outside_outage |= !falls_back && !proxy.breaker_refuses_misses();
+        // Only the key's own entry shows whether a write has just reached the origin.
+        let may_be_written = stored.is_none() && evidence.may_follow_write;
+        evidence.is_outside_outage |=
+            (!falls_back || may_be_written) && !proxy.breaker_refuses_misses();
         evidence
     }
 

@@ -65,6 +65,72 @@ pub(super) fn overlapping_denial(setup: &mut Setup, world: World) -> Script {
     })
 }
 
+/// An outage confirms a denial, which deletes the stored response. A call that began after the denied one still
+/// stores its response.
+pub(super) fn confirmed_denial(setup: &mut Setup, world: World) -> Script {
+    configure(setup);
+    script(world, async move {
+        let next = Rc::new(RefCell::new((Duration::ZERO, outage())));
+        let served = next.clone();
+        start_origin(world, move |_| served.borrow().clone());
+        let first = leader(world).await;
+        let followers = all_but(first);
+        let call = async |node, path, starts_after, response| {
+            sleep(ms(starts_after)).await;
+            next.replace(response);
+            let reload = Message::request("GET", path).with("cache-control", "no-cache");
+            get(world, node, reload).await
+        };
+        call(first, "/page", 2_000, (ms(0), ok("max-age=600", "old"))).await?;
+        let denial = (ms(600), Message::response(403).with_json("denied"));
+        let success = (ms(2_500), ok("max-age=600", "new"));
+        try_join3(
+            call(followers[0], "/page", 2_000, denial),
+            call(followers[1], "/page", 2_300, success),
+            call(first, "/other", 3_200, (ms(0), outage())),
+        )
+        .await?;
+        sleep(ms(1_000)).await;
+        let last = get(world, first, Message::request("GET", "/page")).await?;
+        ensure!(last.body == "new", "the last reader got {last}");
+        Ok(())
+    })
+}
+
+/// A HEAD falls back on the response to GET. After a write, it reaches the origin although the breaker is still open.
+pub(super) fn head_after_a_write(setup: &mut Setup, world: World) -> Script {
+    configure(setup);
+    setup.set("proxies.api.allow_writes", "true");
+    script(world, async move {
+        let next = Rc::new(RefCell::new(ok("max-age=1", "").with("etag", "\"old\"")));
+        let served = next.clone();
+        start_origin(world, move |_| (Duration::ZERO, served.borrow().clone()));
+        let node = leader(world).await;
+        let send = async |method, item: usize| {
+            get(
+                world,
+                node,
+                Message::request(method, &format!("/items/{item}")),
+            )
+            .await
+        };
+        sleep(ms(2_000)).await;
+        try_join_all((0..20).map(|item| send("GET", item))).await?;
+        next.replace(outage());
+        for _ in 0..40 {
+            sleep(ms(500)).await;
+            try_join_all((0..20).map(|item| send("GET", item))).await?;
+        }
+        next.replace(ok("max-age=1", "").with("etag", "\"new\""));
+        let write = Message::request("POST", "/items/0?edit").with_json("{}");
+        get(world, node, write).await?;
+        let response = send("HEAD", 0).await?;
+        let is_new = response.header("etag") == Some("\"new\"");
+        ensure!(is_new, "the writer got {response}");
+        Ok(())
+    })
+}
+
 /// A write overtakes a URL's first call, for which another node waits with a request for another variant. An outage
 /// finds both variants.
 pub(super) fn overtaken_variant(setup: &mut Setup, world: World) -> Script {
