@@ -262,7 +262,8 @@ pub(super) fn failing_reads(setup: &mut Setup, world: World) -> Script {
     script(world, async move {
         let is_down = Rc::new(Cell::new(false));
         let added = Rc::new(Cell::new(0));
-        let (fails, counted) = (is_down.clone(), added.clone());
+        let fails = is_down.clone();
+        let counted = added.clone();
         start_origin(world, move |request| {
             if !fails.get() {
                 return (Duration::ZERO, ok("max-age=2", "old"));
