@@ -284,6 +284,8 @@ def test_loader_that_holds_the_gil_loses_its_lease_but_stores(
 def test_greenlet_that_does_not_yield_keeps_its_lease(client: holdfast.Client, cluster: Cluster, key: str) -> None:
     with stalled_loader(cluster, key, "gevent") as app:
         assert client.get_or_load(key, lambda: "second") == b"slow"
+        # Leaving the block closes the pipe, which would fail a loader that has not printed yet.
+        assert app.stdout.read() == "slow\n"
     assert app.returncode == 0
 
 
