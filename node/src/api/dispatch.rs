@@ -287,13 +287,6 @@ impl PendingGet {
         matches!(self.next, Continuation::Read(PendingRead::Remote(_)))
     }
 
-    /// See [`PendingRead::keep_alone`].
-    pub(crate) fn keep_alone(&mut self) {
-        if let Continuation::Read(read) = &mut self.next {
-            read.keep_alone();
-        }
-    }
-
     /// Returns what the Get waits for, unless that is only buffer space.
     pub(crate) fn read(&self) -> Option<&PendingRead> {
         match &self.next {

@@ -170,28 +170,9 @@ pub(crate) fn id(span: &Span) -> Option<String> {
 /// and it would reach the upstream alongside this node's credentials.
 pub(crate) fn headers() -> HeaderMap {
     let mut headers = HeaderMap::new();
-    match Trace::here() {
-        Trace::PassedOn(parent) if is_canonical(parent.as_bytes()) => {
-            headers.insert(&TRACEPARENT, parent);
-        }
-        trace => {
-            trace.inject(&mut Headers(&mut headers));
-            headers.remove(&TRACE_STATE);
-        }
-    }
+    Trace::here().inject(&mut Headers(&mut headers));
+    headers.remove(&TRACE_STATE);
     headers
-}
-
-/// Returns whether parsing and encoding a `traceparent` would leave it as it is.
-fn is_canonical(parent: &[u8]) -> bool {
-    let is_id = |id: &[u8]| {
-        let is_hex = |digit: &u8| matches!(digit, b'0'..=b'9' | b'a'..=b'f');
-        id.iter().all(is_hex) && id.iter().any(|digit| *digit != b'0')
-    };
-    let [b'0', b'0', b'-', ids @ .., b'-', b'0', b'0' | b'1'] = parent else {
-        return false;
-    };
-    matches!(ids.split_at_checked(32), Some((trace, [b'-', span @ ..])) if span.len() == 16 && is_id(trace) && is_id(span))
 }
 
 /// Adds the current context to a request to a peer.
@@ -278,27 +259,6 @@ mod tests {
         let provider = SdkTracerProvider::builder().build();
         let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), work)
-    }
-
-    #[test]
-    fn only_a_parent_that_encodes_as_itself_is_canonical() {
-        let mut parents = vec![
-            format!("{PARENT}-more"),
-            format!("{TRACE}{}-01", "0".repeat(16)),
-            PARENT.replace(&TRACE[3..35], &"0".repeat(32)),
-        ];
-        for at in 0..PARENT.len() {
-            for other in ["", "0", "2", "f", "F", "g", "-"] {
-                parents.push([&PARENT[..at], other, &PARENT[at + 1..]].concat());
-            }
-        }
-        parents.retain(|parent| is_canonical(parent.as_bytes()));
-        assert!(parents.len() > 100 && parents.iter().any(|parent| parent == UNRECORDED));
-        for parent in parents {
-            let mut encoded = HeaderMap::new();
-            Trace::PassedOn(parent.parse().unwrap()).inject(&mut Headers(&mut encoded));
-            assert_eq!(encoded[&TRACEPARENT], parent);
-        }
     }
 
     fn request(parent: &'static str) -> HeaderMap {

@@ -20,7 +20,6 @@ pub(crate) mod hits;
 pub(super) mod options;
 pub(crate) mod provenance;
 pub(crate) mod remote;
-pub(crate) mod remote_hits;
 mod resume;
 pub(super) mod session;
 pub(crate) mod storage;
@@ -495,13 +494,6 @@ impl PendingRead {
     /// Returns whether a holder answers the read.
     pub(crate) fn is_remote(&self) -> bool {
         matches!(self, Self::Remote(_))
-    }
-
-    /// Keeps a read that a holder has declined out of further shared calls.
-    pub(crate) fn keep_alone(&mut self) {
-        if let Self::Remote(get) = self {
-            get.is_alone = true;
-        }
     }
 
     /// Returns whether the read waits only for a fetch.

@@ -1,8 +1,8 @@
 //! Gathers the routed reads that are ready together, from any clients, into one call to their holder.
 //!
 //! ```text
-//! Get, or run of keys ─► open call ─► holder: first stage only ─► answered
-//!                                                              └► declined ─► a call of its own
+//! Get ─► open call ─► holder: first stage only ─► answered
+//!                                              └► declined ─► a call of its own
 //! ```
 //! Like the first stage of a local read, a shared call never waits on the holder and only succeeds. So no
 //! read delays another, and waits, errors and failover are left to a read's own call. A call stays open
@@ -16,13 +16,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use holdfast_proto::{
     ShardId,
-    peer::{
-        PlainAnswers, RelayedHits, SharedAnswers, SharedReads, key_call::Request,
-        key_reply::Response,
-    },
+    peer::{SharedAnswers, SharedReads, key_call::Request, key_reply::Response},
     v1,
 };
 use holdfast_raft::{Clock, Deadline, Route, task};
@@ -93,25 +89,13 @@ struct OpenCall {
     /// The task that sends it. Its reads own the task, so none depends on another being polled.
     task: Weak<AbortOnDropHandle<()>>,
     shards: Vec<ShardId>,
-    keys: usize,
     bytes: usize,
     reads: SharedReads,
-    waiters: Waiters,
-}
-
-/// The waiters of a call, in the order of its reads. Dropping one declines its read.
-#[derive(Default)]
-struct Waiters {
-    gets: Vec<oneshot::Sender<HolderAnswer>>,
-    runs: Vec<oneshot::Sender<PlainAnswers>>,
+    /// In the order of `reads`. Dropping a waiter declines its read.
+    waiters: Vec<oneshot::Sender<HolderAnswer>>,
 }
 
 impl SharedCalls {
-    /// Returns whether a read that begins now may share a call.
-    pub(in crate::cache) fn has_company(&self) -> bool {
-        self.readers.load(Ordering::Relaxed) > 0 && !self.state.lock().is_paused()
-    }
-
     pub(in crate::cache) fn begin(self: &Arc<Self>) -> RoutedRead<'_> {
         let has_company = self.readers.fetch_add(1, Ordering::Relaxed) > 0;
         RoutedRead {
@@ -120,19 +104,20 @@ impl SharedCalls {
         }
     }
 
-    /// Lets `add` put a read into an open call. The call is abandoned once no read keeps its task.
+    /// Puts a read into an open call. The call is abandoned once no read keeps its task.
     fn join(
         self: &Arc<Self>,
         holder: u64,
-        shards: &[ShardId],
+        shard: ShardId,
+        request: &v1::GetRequest,
         deadline: &Deadline,
-        add: impl FnOnce(&mut OpenCall),
+        waiter: oneshot::Sender<HolderAnswer>,
     ) -> Arc<AbortOnDropHandle<()>> {
         let max_lag = lag_bound::current();
         let state = &mut *self.state.lock();
         let mut calls = state.calls.iter().enumerate();
         let open = calls.find_map(|(index, call)| {
-            let has_room = call.keys < CALL_KEYS && call.bytes < CALL_BYTES;
+            let has_room = call.waiters.len() < CALL_KEYS && call.bytes < CALL_BYTES;
             let fits = has_room && call.holder == holder && call.max_lag == max_lag;
             Some((index, fits.then(|| call.task.upgrade())??))
         });
@@ -148,13 +133,12 @@ impl SharedCalls {
                 deadline: deadline.clone(),
                 task: Arc::downgrade(&task),
                 shards: Vec::new(),
-                keys: 0,
                 bytes: 0,
                 reads: SharedReads {
                     value_bytes_max: UNRESERVED_BYTES as u64,
                     ..SharedReads::default()
                 },
-                waiters: Waiters::default(),
+                waiters: Vec::new(),
             });
             (state.calls.len() - 1, task)
         });
@@ -162,12 +146,12 @@ impl SharedCalls {
         if call.deadline.is_before(deadline) {
             call.deadline = deadline.clone();
         }
-        for shard in shards {
-            if !call.shards.contains(shard) {
-                call.shards.push(*shard);
-            }
+        if !call.shards.contains(&shard) {
+            call.shards.push(shard);
         }
-        add(call);
+        call.bytes += request.key.len() + request.token.len();
+        call.reads.gets.push(request.clone());
+        call.waiters.push(waiter);
         task
     }
 
@@ -176,13 +160,16 @@ impl SharedCalls {
         let Some(call) = self.state.lock().take(number) else {
             return;
         };
-        let reads = call.waiters.gets.len() + call.waiters.runs.len();
+        let reads = call.waiters.len();
         // A Get that nothing has joined is better off with its own call, which may wait.
-        if reads == 1 && call.waiters.runs.is_empty() {
+        if reads == 1 {
             return;
         }
         let request = Request::Shared(call.reads);
-        let sent = self.call(call.holder, &call.shards, request, &call.deadline);
+        self.metrics.routed_calls.inc();
+        let sent = self
+            .relay
+            .try_call(call.holder, &call.shards, request, &call.deadline);
         // A holder that has failed now comes last, so the next call goes to another.
         let Some(response) = lag_bound::scope(call.max_lag, Box::pin(sent)).await else {
             return;
@@ -194,18 +181,7 @@ impl SharedCalls {
         };
         state.account(reads, answered(&answers), self.router.clock());
         drop(state);
-        call.waiters.deliver(answers);
-    }
-
-    async fn call(
-        &self,
-        holder: u64,
-        shards: &[ShardId],
-        request: Request,
-        deadline: &Deadline,
-    ) -> Option<Response> {
-        self.metrics.routed_calls.inc();
-        self.relay.try_call(holder, shards, request, deadline).await
+        deliver(call.waiters, answers);
     }
 }
 
@@ -225,39 +201,11 @@ impl RoutedRead<'_> {
             return Ok(None);
         };
         let (waiter, answer) = oneshot::channel();
-        let _task = self.calls.join(holder, &[route.shard()], deadline, |call| {
-            call.keys += 1;
-            call.bytes += request.key.len() + request.token.len();
-            call.reads.gets.push(request.clone());
-            call.waiters.gets.push(waiter);
-        });
+        let _task = self
+            .calls
+            .join(holder, route.shard(), request, deadline, waiter);
         let answer = deadline.limit(answer).await;
         answer.map(Result::ok).map_err(|_| Error::deadline())
-    }
-
-    /// Returns a holder's answers to the leading keys of a run, which belong to `shards`.
-    pub(in crate::cache) async fn run(
-        &self,
-        holder: u64,
-        shards: &[ShardId],
-        run: RelayedHits,
-        deadline: &Deadline,
-    ) -> Option<PlainAnswers> {
-        if !self.may_share {
-            let request = Request::Hits(run);
-            return match self.calls.call(holder, shards, request, deadline).await? {
-                Response::Hits(answers) => Some(answers),
-                _ => None,
-            };
-        }
-        let (waiter, answers) = oneshot::channel();
-        let _task = self.calls.join(holder, shards, deadline, |call| {
-            call.keys += run.keys.len();
-            call.bytes += run.keys.iter().map(Bytes::len).sum::<usize>() + run.token.len();
-            call.reads.runs.push(run);
-            call.waiters.runs.push(waiter);
-        });
-        deadline.limit(answers).await.ok()?.ok()
     }
 }
 
@@ -268,7 +216,7 @@ impl Drop for RoutedRead<'_> {
 }
 
 /// Returns the holder to ask first for a shard that this node does not hold, if any responds.
-pub(in crate::cache) fn best_holder(route: &Route) -> Option<u64> {
+fn best_holder(route: &Route) -> Option<u64> {
     let is_routed = route.local().is_none() && route.unserved_since().is_none();
     is_routed.then(|| route.holders().first().copied())?
 }
@@ -297,19 +245,14 @@ impl Gathering {
     }
 }
 
-impl Waiters {
-    /// Sending fails only if the read has ended.
-    fn deliver(self, answers: SharedAnswers) {
-        let gets = answers.gets.into_iter().zip(answers.value_bytes);
-        for (waiter, (response, bytes)) in self.gets.into_iter().zip(gets) {
-            if response.answer.is_some() {
-                let _ = waiter.send(HolderAnswer::Response(response));
-            } else if bytes > 0 {
-                let _ = waiter.send(HolderAnswer::ValueBytes(bytes));
-            }
-        }
-        for (waiter, answers) in self.runs.into_iter().zip(answers.runs) {
-            let _ = waiter.send(answers);
+/// Gives each waiter its answer. Sending fails only if the read has ended.
+fn deliver(waiters: Vec<oneshot::Sender<HolderAnswer>>, answers: SharedAnswers) {
+    let gets = answers.gets.into_iter().zip(answers.value_bytes);
+    for (waiter, (response, bytes)) in waiters.into_iter().zip(gets) {
+        if response.answer.is_some() {
+            let _ = waiter.send(HolderAnswer::Response(response));
+        } else if bytes > 0 {
+            let _ = waiter.send(HolderAnswer::ValueBytes(bytes));
         }
     }
 }
@@ -319,8 +262,7 @@ fn answered(answers: &SharedAnswers) -> usize {
     let gets = answers.gets.iter().zip(&answers.value_bytes);
     let gets = gets
         .filter(|(response, bytes)| response.answer.is_some() || **bytes > UNRESERVED_BYTES as u64);
-    let runs = answers.runs.iter().filter(|run| !run.lengths.is_empty());
-    gets.count() + runs.count()
+    gets.count()
 }
 
 #[cfg(test)]
