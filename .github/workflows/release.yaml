@@ -58,7 +58,7 @@ jobs:
         export PUBLISH_NPM=${{ vars.PUBLISH_NPM == 'true' }}
         server=$CARGO_TARGET_DIR/download
         tar --extract --file "$server"/*.tar.gz --directory "$server" --strip-components 1
-        make test-client-packages BIN="$server"
+        make suite NAME=client-packages BIN="$server"
       cache: clients
       upload: dist-clients
 

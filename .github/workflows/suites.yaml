@@ -19,20 +19,20 @@ jobs:
           # The container has none of the tests' servers, so this fails if a test needs one and does not say so.
           - {name: cargo, cache: cargo, command: sh .ci/prepare && cargo test --locked}
           - {name: memory-engine, cache: memory-engine, command: make test-quick}
-          - {name: proxy, cache: server, command: make test-proxy}
-          - {name: frameworks, cache: server, command: make -k test-frameworks test-django}
-          - {name: remedies, cache: server, command: make test-remedies}
-          - {name: failover, cache: server, command: make -k test-examples test-failover}
-          - {name: failover-redis, cache: server, command: make test-failover-redis}
-          - {name: waits, cache: server, command: make bench-waits}
-          - {name: client-packages, cache: server, command: make test-client-packages}
-          - {name: upgrade, cache: upgrade, command: make test-upgrade}
-          - {name: kubernetes, cache: kubernetes, command: make test-kubernetes}
-          - {name: package, cache: package, command: make test-package}
+          - {name: proxy, cache: server, command: make suite NAME=proxy}
+          - {name: frameworks, cache: server, command: make suite NAME="frameworks django"}
+          - {name: remedies, cache: server, command: make suite NAME=remedies}
+          - {name: failover, cache: server, command: make suite NAME="examples failover"}
+          - {name: failover-redis, cache: server, command: make suite NAME=failover-redis}
+          - {name: waits, cache: server, command: make suite NAME=bench-waits}
+          - {name: client-packages, cache: server, command: make suite NAME=client-packages}
+          - {name: upgrade, cache: upgrade, command: make suite NAME=upgrade}
+          - {name: kubernetes, cache: kubernetes, command: make suite NAME=kubernetes}
+          - {name: package, cache: package, command: make suite NAME=package}
           # The runner's engine cannot mount the container's files. If no engine answers, the test starts its own.
-          - {name: image, cache: image, command: "DOCKER_HOST=unix:///nonexistent make test-image"}
-          - {name: sim-search, cache: simulation, command: make sim-search}
-          - {name: sim-mutants, cache: simulation, command: make sim-mutants}
+          - {name: image, cache: image, command: "DOCKER_HOST=unix:///nonexistent make suite NAME=image"}
+          - {name: sim-search, cache: simulation, command: make suite NAME=sim-search}
+          - {name: sim-mutants, cache: simulation, command: make suite NAME=sim-mutants}
     uses: ./.github/workflows/job.yaml
     with:
       command: ${{ matrix.command }}

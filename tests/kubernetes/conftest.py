@@ -17,7 +17,9 @@ NAMESPACES = pytest.StashKey[list[Namespace]]()
 
 def pytest_configure() -> None:
     if missing := [name for name in REQUIRED if not os.environ.get(name)]:
-        raise pytest.UsageError(f"set {' and '.join(missing)}, or run `make test-kubernetes`; see docs/dev/suites.md")
+        raise pytest.UsageError(
+            f"set {' and '.join(missing)}, or run `make suite NAME=kubernetes`; see docs/dev/suites.md"
+        )
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

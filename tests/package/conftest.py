@@ -59,7 +59,7 @@ def tarball() -> Path:
 def earlier_dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Packs the previous release's binaries with its own script, unit and configuration."""
     binaries = Path(os.environ["HOLDFAST_EARLIER"])
-    assert (binaries / "holdfastd").exists(), f"{binaries} has no holdfastd; `make test-package` builds it"
+    assert (binaries / "holdfastd").exists(), f"{binaries} has no holdfastd; `make suite NAME=package` builds it"
     source = tmp_path_factory.mktemp("earlier")
     paths = [".ci", "deploy", "docs", "LICENSE", "README.md"]
     archive = subprocess.run(["git", "archive", EARLIER_COMMIT, *paths], cwd=ROOT, stdout=subprocess.PIPE)

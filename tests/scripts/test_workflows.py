@@ -33,8 +33,8 @@ def test_rehearsal_publishes_nothing() -> None:
 def test_workflows_name_only_existing_make_targets() -> None:
     targets = set(re.findall(r"(?m)^([a-z][\w-]*):", (ROOT / "Makefile").read_text()))
     text = re.sub(r"#.*", "", "".join(workflow.read_text() for workflow in WORKFLOWS.iterdir()))
-    named = {target for words in re.findall(r"\bmake(?: -k)?((?: [a-z][\w-]*)+)", text) for target in words.split()}
-    assert {"dist", "image", "test-proxy", "test-failover"} <= named <= targets
+    named = {target for words in re.findall(r"\bmake((?: [a-z][\w-]*)+)", text) for target in words.split()}
+    assert {"dist", "image", "suite"} <= named <= targets
 
 
 def test_manual_lists_each_suite_with_its_command() -> None:

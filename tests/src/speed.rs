@@ -1,4 +1,4 @@
-//! Limits on time that only an idle machine can keep. `make bench-waits` enforces them.
+//! Limits on time that only an idle machine can keep. `make suite NAME=bench-waits` enforces them.
 
 use std::{env, time::Duration};
 

@@ -1,1 +1,1 @@
-"""The capacity benchmark, run by `make bench-capacity`. docs/dev/benchmarks/capacity.md gives its method."""
+"""The capacity benchmark of `make suite NAME=bench-capacity`. docs/dev/benchmarks/capacity.md gives its method."""

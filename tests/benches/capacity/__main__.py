@@ -43,7 +43,9 @@ def parse_options() -> argparse.Namespace:
     programs = [options.holdfastd, *([options.valkey] if "zipf" in options.workloads else [])]
     for program in programs:
         if not shutil.which(program):
-            parser.error(f"{program} is not an executable; set --holdfastd and --valkey, or use `make bench-capacity`")
+            parser.error(
+                f"{program} is not an executable; set --holdfastd and --valkey, or use `make suite NAME=bench-capacity`"
+            )
     if options.cgroup and not cgroup.has_memory_controller(options.cgroup):
         parser.error(
             f"--cgroup {options.cgroup} must be a cgroup v1 memory directory, "

@@ -23,7 +23,7 @@ IMAGES = {
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="sandbox", description=__doc__)
-    parser.add_argument("--programs", type=Path, required=True, help="where `.ci/install kubernetes-node` installed")
+    parser.add_argument("--programs", type=Path, required=True, help="where .ci/suites/kubernetes installed them")
     parser.add_argument("--current", type=Path, required=True, help="directory with holdfast and holdfastd")
     parser.add_argument("--earlier", type=Path, required=True, help="the same for the latest release")
     parser.add_argument("--family", choices=["ipv4", "ipv6"], default="ipv4", help="address family of the cluster")

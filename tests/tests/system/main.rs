@@ -29,7 +29,7 @@ use holdfast_tests::{
 #[cfg(feature = "rocksdb")]
 use rand::{SeedableRng, rngs::StdRng};
 
-/// The binaries built with the tests, so they are never stale. `make test-shipping` names others.
+/// The binaries built with the tests, so they are never stale. `make suite NAME=shipping` names others.
 const PROGRAMS: Programs = Programs {
     holdfastd: match option_env!("HOLDFASTD_UNDER_TEST") {
         Some(path) => path,
@@ -86,7 +86,7 @@ fn from_environment<N: std::str::FromStr>(name: &str) -> Option<N> {
     })
 }
 
-/// The seed of a test's random choices. It is fixed unless `HOLDFAST_SEED` is set, as by `make soak`.
+/// The seed of a test's random choices. It is fixed unless `HOLDFAST_SEED` is set, as by `make suite NAME=soak`.
 fn seed() -> u64 {
     let seed = from_environment("HOLDFAST_SEED").unwrap_or(1);
     println!("HOLDFAST_SEED={seed}");

@@ -1,5 +1,5 @@
 //! Nodes of today and of an earlier commit in one cluster and on one disk, as in every upgrade.
-//! `make test-upgrade` builds the earlier ones once, and runs this.
+//! `make suite NAME=upgrade` builds the earlier ones once, and runs this.
 
 #![forbid(unsafe_code)]
 
@@ -40,7 +40,7 @@ const FORMATIONS_MAX: usize = 30;
 /// The programs of the earlier commit.
 fn earlier() -> anyhow::Result<Programs> {
     let dir = std::env::var("HOLDFAST_EARLIER");
-    let dir = dir.context("HOLDFAST_EARLIER names no programs: run `make test-upgrade`")?;
+    let dir = dir.context("HOLDFAST_EARLIER names no programs: run `make suite NAME=upgrade`")?;
     let program = |name| -> &'static str { format!("{dir}/{name}").leak() };
     Ok(Programs {
         holdfastd: program("holdfastd"),

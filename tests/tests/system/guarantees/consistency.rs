@@ -28,7 +28,7 @@ use tracing::info;
 use crate::{in_process, processes, seed};
 
 const READS_AT_ONCE: usize = 3;
-/// How often the leader is frozen, unless `HOLDFAST_CYCLES` says; `make torture` says more.
+/// How often the leader is frozen, unless `HOLDFAST_CYCLES` says; `make suite NAME=torture` says more.
 const FREEZES: usize = 15;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -35,7 +35,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const TICK_BYTES: f64 = 64.0;
 /// Sets that are under way at one time.
 const SETS: usize = 200;
-/// Under one tag, unless `HOLDFAST_ENTRIES` says; `make torture` says more.
+/// Under one tag, unless `HOLDFAST_ENTRIES` says; `make suite NAME=torture` says more.
 const ENTRIES: usize = 20_000;
 
 /// The commits of all nodes that came to one of these.
@@ -254,7 +254,7 @@ async fn a_tag_of_many_entries_is_invalidated_by_one_small_record() -> anyhow::R
 /// Who leads next does not begin anew.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_upstream_bounds_calls_and_log_growth() -> anyhow::Result<()> {
-    /// Unless `HOLDFAST_KEYS` says; `make torture` says more.
+    /// Unless `HOLDFAST_KEYS` says; `make suite NAME=torture` says more.
     const KEYS: usize = 5_000;
     /// Of the log, for each second.
     const RECORDS: f64 = 100.0;
