@@ -32,13 +32,13 @@ use anyhow::ensure;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_client::{Client, State};
-use holdfast_node::upstream::{
-    CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, Value,
-};
 use holdfast_proto::peer::Validators;
 use holdfast_tests::{
     cluster::{Cluster, Place, Programs, Setup, http_get, sum_of},
     origin::{Behaviour, Origin},
+};
+use holdfast_upstream::{
+    CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, Value,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -1,4 +1,4 @@
-"""Checks deploy/holdfastd.yaml where the tests in node/src/config/tests cannot.
+"""Checks deploy/holdfastd.yaml where the tests in node/config/src/tests cannot.
 
 Those compare the loaded configuration's `Debug` text, which omits some settings, and look for a key in any section.
 """
@@ -21,7 +21,7 @@ def accepted_keys() -> dict[str, set[str]]:
     constant = r"const (\w+): SectionKeys =\s*SectionKeys(?:::new\(| \{\s*built: )&\[([^\]]*)\]"
     return {
         f"{path.stem}::{name}": set(re.findall(r'"(\w+)"', keys))
-        for path in (ROOT / "node/src/config").rglob("*.rs")
+        for path in (ROOT / "node/config/src").rglob("*.rs")
         for name, keys in re.findall(constant, path.read_text())
     }
 
@@ -75,7 +75,7 @@ def test_reloading_the_reference_needs_no_restart(tmp_path: Path) -> None:
 
 
 def test_switches_show_their_defaults() -> None:
-    source = "".join(path.read_text() for path in (ROOT / "node/src/config").rglob("*.rs"))
+    source = "".join(path.read_text() for path in (ROOT / "node/config/src").rglob("*.rs"))
     switches = re.findall(r'\.boolean\("(\w+)"\)\s*\.unwrap_or\((true|false)\)', source)
     assert len(switches) >= 5
     for key, default in switches:

@@ -12,7 +12,7 @@ ROWS = [(reason, code, status) for names, code, status, _ in table_rows(PAGE, "R
 
 def http_statuses() -> dict[str, int]:
     """Returns the status of each reason that has its own, and of each gRPC code as Rust spells it."""
-    function = read("node/src/api/http/problem.rs").split("fn status(")[1].split("\n}\n")[0]
+    function = read("node/http/src/problem.rs").split("fn status(")[1].split("\n}\n")[0]
     statuses = {}
     for patterns, status in re.findall(r"(?m)^ *(\w.*) => (?:return |\{\s*)?StatusCode::(\w+)", function):
         # Python has the status under an older name.

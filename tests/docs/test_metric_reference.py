@@ -30,7 +30,7 @@ policies:
 def registered() -> list[str]:
     """Returns the names in the calls of `Registrar`, which lack the suffixes `_total` and `_info`."""
     names = []
-    for path in (ROOT / "node/src").rglob("*.rs"):
+    for path in (ROOT / "node").rglob("*.rs"):
         source = path.read_text().split("#[cfg(test)]\nmod tests")[0]
         if "Registrar" in source:
             for method, name in re.findall(r'\b(plain|bytes|seconds|register|set)\(\s*"(\w+)",', source):

@@ -18,7 +18,7 @@ def test_every_remedy_has_a_test_or_a_reason() -> None:
     rows = [line.strip("| ").split(" | ") for line in lines if not line.endswith("| Test |")]
     required = names_in("proto/src/verdict/condition.rs", r"(\w+): (?:Critical|Warning),")
     required |= names_in("deploy/helm/holdfast/files/rules.yaml", r"- alert: Holdfast(\w+)")
-    required |= names_in("node/src/telemetry/metrics/unprotected.rs", r'\w+: "(\w+)", "')
+    required |= names_in("node/telemetry/src/metrics/unprotected.rs", r'\w+: "(\w+)", "')
     listed = {name for subject, _, _ in rows for name in re.findall(r"`(\w+)`", subject)}
     assert required - listed == set(), f"add these to {CATALOG}"
 

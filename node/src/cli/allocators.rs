@@ -11,10 +11,9 @@ use std::{
     time::Duration,
 };
 
+use holdfast_net::resources;
 use holdfast_raft::Clock;
 use mimalloc::MiMalloc;
-
-use crate::net::resources;
 
 /// How often the process's size is checked near the limit.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

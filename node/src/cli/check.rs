@@ -5,14 +5,12 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use holdfast_config::{Config, ConfigError, Overrides, Problem};
 use holdfast_raft::Clock;
+use holdfast_upstream::Shared;
 
 use super::process::{CliError, path_parser};
-use crate::{
-    config::{Config, ConfigError, Overrides, Problem},
-    server,
-    upstream::Shared,
-};
+use crate::server;
 
 #[derive(Debug, Args)]
 pub(crate) struct CheckConfig {

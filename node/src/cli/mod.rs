@@ -19,18 +19,16 @@ use std::{convert::Infallible, io::Write as _, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
 use futures::future::LocalBoxFuture;
+use holdfast_config::{Config, ConfigError, DEFAULT_YAML, Overrides};
+use holdfast_net::resources;
 use holdfast_raft::Clock;
+use holdfast_telemetry::{Telemetry, stderr};
 
 use self::{
     process::{CliError, DataDir, Signals, ignore_hangup, load},
     reload::ConfigWatcher,
 };
-use crate::{
-    config::{Config, ConfigError, DEFAULT_YAML, Overrides},
-    net::resources,
-    server::{self, Node, StartError},
-    telemetry::{Telemetry, stderr},
-};
+use crate::server::{self, Node, StartError};
 
 /// How long the runtime waits for tasks that are still running after shutdown.
 const RUNTIME_TIMEOUT: Duration = Duration::from_millis(500);

@@ -10,14 +10,12 @@ use clap::{
     Args,
     builder::{PathBufValueParser, TypedValueParser},
 };
+use holdfast_config::{Config, ConfigError, Overrides};
 use holdfast_proto::input::expand_home;
+use holdfast_telemetry::TelemetryError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::{
-    config::{Config, ConfigError, Overrides},
-    server::StartError,
-    telemetry::TelemetryError,
-};
+use crate::server::StartError;
 
 const FAILED: u8 = 1;
 const MISCONFIGURED: u8 = 2;

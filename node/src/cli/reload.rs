@@ -9,11 +9,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use holdfast_config::{Config, ConfigError, Overrides};
 use holdfast_raft::task::{self, blocking};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::process::{CliError, load};
-use crate::config::{Config, ConfigError, Overrides};
 
 /// How often the configuration files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -3,10 +3,11 @@
 
 use std::io;
 
+use holdfast_config::Config;
+use holdfast_net::resources;
 use holdfast_raft::{DISK_SHARE_PERCENT, Engine, MemoryBudget, Replicas};
 
 use super::memory_budget;
-use crate::{config::Config, net::resources};
 
 /// The memory that the memory engine may take, relative to its quota, which replacements can exceed.
 const MEMORY_PER_QUOTA_PERCENT: u64 = 125;

@@ -1,11 +1,8 @@
 //! Derives a node's memory budgets from its configuration and the memory that is available.
 
+use holdfast_config::Config;
+use holdfast_net::{Limits, resources};
 use holdfast_raft::MemoryBudget;
-
-use crate::{
-    config::Config,
-    net::{Limits, resources},
-};
 
 /// The fixed memory of each further shard: its database, its Raft group and their threads.
 const SHARD_BYTES: usize = 2 << 20;

@@ -9,6 +9,7 @@
 
 mod disk;
 mod memory;
+pub(crate) mod peer;
 mod proxies;
 mod raft_threads;
 mod reload;
@@ -24,11 +25,41 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, join_all},
 };
+use holdfast_api::{
+    admin::{self, AdminService, AdminState, ConditionMonitor, DataPolicy, GuardedFrontEnd},
+    diagnosis::Diagnosis,
+    grpc,
+    http::{Http, HttpHandler, cachish::CachishPaths},
+    peer::{keys, shards::fanout_service},
+    router::ProtocolRouter,
+    usage::UsageSources,
+};
+use holdfast_cache::{Cache, ready::Readiness};
+use holdfast_config::{Address, Config, ConfigError, Engine, Place, Role};
+use holdfast_fetch::{Refresher, tokens::PeerTokens};
+use holdfast_http::{
+    hosts::{AllowedHosts, HostGuard},
+    layer::OperationService,
+    reconnect::{ClosePolicy, Reconnect},
+};
+use holdfast_net::{
+    BoundSocket, Caller, Http2Windows, ListenError, Listeners, Protocol, ServerHandle, TcpListener,
+    resources,
+};
+use holdfast_policy::{
+    rules::{CurrentRules, Rules},
+    source::SourceHistory,
+};
+use holdfast_proxy::calls::{OriginCalls, ProxyState};
 use holdfast_raft::{
     Clock, IdentityError, LogKept, Membership, MemoryBudget, OpenError, Options, PeerLinks,
     Replicas, Stores, harness,
     task::{self, Tasks},
 };
+use holdfast_redis::{Discovery, Resp};
+use holdfast_request::{HttpSession, Operations, raft_events};
+use holdfast_telemetry::{metrics::Metrics, stderr};
+use holdfast_upstream::{Shared, Upstream, Upstreams};
 use parking_lot::Mutex;
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -39,35 +70,6 @@ use tracing::Span;
 pub(crate) use self::memory::{memory_budget, resident_target};
 use self::raft_threads::{OnRuntime, RaftThreads};
 pub use self::reload::ReloadError;
-use crate::{
-    api::{
-        AllowedHosts, ClosePolicy, HostGuard, OperationService, ProtocolRouter, Reconnect,
-        admin::{self, AdminService, AdminState, ConditionMonitor, DataPolicy, GuardedFrontEnd},
-        diagnosis::Diagnosis,
-        fanout::fanout_service,
-        grpc,
-        http::{Http, HttpHandler, cachish::CachishPaths},
-        peer,
-        ready::Readiness,
-        relay,
-        usage::UsageSources,
-    },
-    cache::{self, Cache},
-    config::{self, Address, Config, ConfigError, Engine, Place, Role},
-    net::{
-        self, BoundSocket, Caller, Http2Windows, ListenError, Listeners, Protocol, ServerHandle,
-        TcpListener, resources,
-    },
-    policy::{
-        rules::{CurrentRules, Rules},
-        source::SourceHistory,
-    },
-    redis::{Discovery, Resp},
-    refresh::{Refresher, tokens::PeerTokens},
-    request::{HttpSession, Operations},
-    telemetry::{metrics::Metrics, stderr},
-    upstream::{Shared, Upstream, Upstreams},
-};
 
 /// Sized for the bandwidth-delay product of a fast link to a distant region.
 const PEER_WINDOWS: Http2Windows = Http2Windows {
@@ -160,6 +162,7 @@ struct OpenListeners {
 struct NodeComponents {
     replicas: Arc<Replicas>,
     refresher: Arc<Refresher>,
+    calls: OriginCalls,
     cache: Arc<Cache>,
     readiness: Arc<Readiness>,
     metrics: Arc<Metrics>,
@@ -233,7 +236,12 @@ impl Node {
         };
         let shards = usize::from(config.cluster.shards);
         let raft_threads = RaftThreads::start(shards).map_err(StartError::Threads)?;
-        let opening = Replicas::open(options, stores, clock.clone(), metrics.clone());
+        let opening = Replicas::open(
+            options,
+            stores,
+            clock.clone(),
+            raft_events::observer(&metrics),
+        );
         let opened = raft_threads.run(opening).await;
         let replicas = opened.map_err(|error| open_error(&config, engine, error))?;
         replicas.configure_slot_rule(config.cluster.slot_rule);
@@ -248,14 +256,16 @@ impl Node {
             .with_counters(&metrics)
             .current();
         let operations = Operations::with_budget(budget, metrics.clone(), clock.clone());
+        let proxies = Arc::new(ProxyState::new(&clock, replicas.memory_budget().limit));
         let refresher = Refresher::new(
             replicas.clone(),
             rules.clone(),
             metrics.clone(),
             operations.clone(),
             clock.clone(),
+            proxies.clone(),
         );
-        let settings = cache::Settings {
+        let settings = holdfast_cache::Settings {
             session_wait: config.reads.session_wait,
         };
         let cache = Cache::new(
@@ -277,6 +287,7 @@ impl Node {
             operations: operations.clone(),
         });
         let parts = NodeComponents {
+            calls: OriginCalls::new(&refresher, proxies),
             replicas,
             refresher,
             cache,
@@ -386,7 +397,10 @@ impl Node {
         let closed = async { _ = closing.await };
         within(CLOSE_TIMEOUT, "flushing the state", closed).await;
         // Peer streams never end by themselves.
-        tokio::join!(self.peer.stop(Duration::ZERO), self.admin.stop(net::LINGER));
+        tokio::join!(
+            self.peer.stop(Duration::ZERO),
+            self.admin.stop(holdfast_net::LINGER)
+        );
         tracing::info!("stopped");
     }
 
@@ -470,7 +484,7 @@ impl NodeComponents {
         self.raft_threads.enter(|| self.replicas.start());
         self.refresher.start();
         tracing::info!(client = %addresses.client, peer = %addresses.peer, admin = %addresses.admin, "listening");
-        let tasks = Tasks::new(self.metrics.clone());
+        let tasks = Tasks::new(raft_events::observer(&self.metrics));
         let polled = health.clone();
         let replicas = self.replicas.clone();
         tasks.duty("health", Span::current(), move || {
@@ -556,9 +570,10 @@ impl NodeComponents {
         };
         let known = self.listeners.client.clone();
         let protocol = Protocol::Either(client_windows(&self.replicas.memory_budget()));
-        Ok(ServerHandle::start(self.metrics.clone(), |drain, close| {
-            net::serve(listener, protocol, known, service, (drain, close))
-        }))
+        Ok(ServerHandle::start(
+            raft_events::observer(&self.metrics),
+            |drain, close| holdfast_net::serve(listener, protocol, known, service, (drain, close)),
+        ))
     }
 
     fn usage_sources(&self) -> UsageSources {
@@ -578,9 +593,10 @@ impl NodeComponents {
             self.replicas.clone(),
             self.cache.clone(),
             self.refresher.clone(),
+            self.calls.clone(),
             self.operations.clone(),
         );
-        let keys = relay::key_service(
+        let keys = keys::key_service(
             self.replicas.clone(),
             self.cache.clone(),
             self.operations.clone(),
@@ -597,12 +613,14 @@ impl NodeComponents {
             routes = routes.add_service(OnRuntime::current(resp.peer_service()));
         }
         let routes = grpc::TraceLayer.layer(routes.prepare());
-        let service = move |caller: &Caller| net::with_caller(routes.clone(), caller.clone());
+        let service =
+            move |caller: &Caller| holdfast_net::with_caller(routes.clone(), caller.clone());
         let known = self.listeners.peer.clone();
         let protocol = Protocol::Http2(PEER_WINDOWS);
-        let serve = |drain, close| net::serve(listener, protocol, known, service, (drain, close));
+        let serve =
+            |drain, close| holdfast_net::serve(listener, protocol, known, service, (drain, close));
         self.raft_threads
-            .enter(|| ServerHandle::start(self.metrics.clone(), serve))
+            .enter(|| ServerHandle::start(raft_events::observer(&self.metrics), serve))
     }
 
     fn discovery(&self, config: &Config, bound: SocketAddr) -> Arc<Discovery> {
@@ -633,11 +651,11 @@ impl NodeComponents {
 
     fn serve_resp(&self, listener: TcpListener, resp: Arc<Resp>) -> ServerHandle {
         let known = self.listeners.resp.clone();
-        ServerHandle::start(self.metrics.clone(), |drain, close| {
+        ServerHandle::start(raft_events::observer(&self.metrics), |drain, close| {
             let background = resp.clone();
             let handle_connection =
                 move |stream, caller, drain| resp.clone().handle_connection(stream, caller, drain);
-            let accept = Box::pin(net::accept(
+            let accept = Box::pin(holdfast_net::accept(
                 listener,
                 known,
                 handle_connection,
@@ -665,11 +683,11 @@ impl NodeComponents {
             let data = OperationService::new(handler.clone(), guarded.clone(), session);
             let hosts = HostGuard::new(&allowed_hosts, caller);
             let service = AdminService::new(routes.clone(), data, hosts);
-            net::with_caller(service, caller.clone())
+            holdfast_net::with_caller(service, caller.clone())
         };
         let known = self.listeners.admin.clone();
-        ServerHandle::start(self.metrics.clone(), |drain, close| {
-            net::serve(listener, Protocol::Http1, known, service, (drain, close))
+        ServerHandle::start(raft_events::observer(&self.metrics), |drain, close| {
+            holdfast_net::serve(listener, Protocol::Http1, known, service, (drain, close))
         })
     }
 }
@@ -730,8 +748,8 @@ fn public_descriptors() -> FileDescriptorSet {
 
 /// Builds every upstream, which is the last step of validating a configuration.
 pub(crate) fn upstreams(config: &Config, shared: &Shared) -> Result<Upstreams, ConfigError> {
-    let one = |upstream: &config::Upstream| {
-        let config::Upstream {
+    let one = |upstream: &holdfast_config::Upstream| {
+        let holdfast_config::Upstream {
             name,
             spec,
             limits,
@@ -878,7 +896,7 @@ fn warn_of_risks(config: &Config, engine: holdfast_raft::Engine) {
 
 /// Commits the responses that this node's proxies have served ahead of their commit.
 async fn flush_fills(refresher: &Refresher) {
-    let flush = async { _ = refresher.origin_calls().flush_own(&[]).await };
+    let flush = async { _ = refresher.fills().flush_own(&[]).await };
     within(FILLS_TIMEOUT, "committing pending fills", flush).await;
 }
 

@@ -12,12 +12,11 @@ use std::{
 };
 
 use holdfast_raft::task;
+use holdfast_telemetry::trace::Trace;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::server::NamedService;
 use tower::Service;
-
-use crate::telemetry::trace::Trace;
 
 const CORES_PER_THREAD: usize = 4;
 

@@ -6,13 +6,12 @@
 
 use std::sync::Arc;
 
+use holdfast_api::admin::DataPolicy;
+use holdfast_config::{Config, ConfigError};
+use holdfast_http::hosts::AllowedHosts;
 use holdfast_raft::MaxFeatureLevel;
 
 use super::{Node, NodeComponents, discovery_settings, disk, engine, memory, upstreams};
-use crate::{
-    api::{AllowedHosts, admin::DataPolicy},
-    config::{Config, ConfigError},
-};
 
 /// Why a reload was rejected. The previous configuration stays in effect.
 #[derive(Debug, thiserror::Error)]
@@ -86,7 +85,7 @@ impl NodeComponents {
     pub(super) fn apply_security(&self, config: &Config) {
         let rules = self.rules.load_full();
         self.cachish.set(config.cachish.clone());
-        self.allowed_hosts.store(AllowedHosts::new(config).into());
+        self.allowed_hosts.store(allowed_hosts(config).into());
         self.replicas.set_failover_after(config.failover_after());
         self.listeners.allow(&memory::listener_limits(config));
         self.operations.allow(config.limits);
@@ -116,4 +115,21 @@ impl NodeComponents {
             );
         }
     }
+}
+
+/// Returns the names by which clients may address a node without authentication.
+fn allowed_hosts(config: &Config) -> AllowedHosts {
+    if config.security.insecure || !config.access.is_open() {
+        return AllowedHosts::Any;
+    }
+    let advertised = [&config.advertise.client.host, &config.advertise.peer.host];
+    let of_redis = config.redis_identity.advertise.iter().map(|(host, _)| host);
+    let own = advertised.into_iter().chain(of_redis);
+    let names = own.chain([&config.node.name]);
+    AllowedHosts::Listed(
+        names
+            .chain(&config.security.allowed_hosts)
+            .cloned()
+            .collect(),
+    )
 }

@@ -11,7 +11,7 @@
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{future::BoxFuture, stream::BoxStream};
+use futures::future::BoxFuture;
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_runtime::{clock::Clock, task};
 use http::HeaderMap;
@@ -21,17 +21,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Bounds, CallAllowance, Content, FetchFailed, FetchParams, Fetched, Limits, Parts, Source,
-    UpstreamEvent,
     calls::{CallPermit, Calls, is_response},
     cause,
-    postgres::Subscriber,
 };
+use crate::{NoChanges, SourceChanges};
 
 /// Multiplies the batch wait for background refreshes, which can afford to wait for a fuller batch.
 const BACKGROUND_WAIT_FACTOR: u32 = 5;
 
 /// A source that fetches many keys in one call.
-pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
+pub(crate) trait BatchSource: fmt::Debug + Send + Sync + 'static {
     /// Returns one result per key, in order. An outer error fails all keys. `headers` come from the
     /// caller, such as the trace context. Dropping the future cancels the call.
     fn fetch_batch<'a>(
@@ -40,45 +39,24 @@ pub trait BatchSource: fmt::Debug + Send + Sync + 'static {
         headers: &'a HeaderMap,
     ) -> BoxFuture<'a, Result<Vec<Result<Fetched, FetchFailed>>, FetchFailed>>;
 
-    /// See [`Source::events`].
-    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
-        None
-    }
-
-    /// See [`Source::subscriber`].
-    fn subscriber(&self) -> Option<&Subscriber> {
-        None
-    }
-
-    /// See [`Source::lagging_calls`].
-    fn lagging_calls(&self) -> u64 {
-        0
-    }
-
-    /// See [`Source::standby_misses`].
-    fn standby_misses(&self) -> Option<u64> {
-        None
-    }
-
-    /// See [`Source::notification_problem`].
-    fn notification_problem(&self) -> Option<String> {
-        None
+    fn changes(&self) -> &dyn SourceChanges {
+        &NoChanges
     }
 }
 
 /// One key of a batch.
 #[derive(Debug, Clone)]
-pub struct BatchKey {
-    pub key: Key,
+pub(crate) struct BatchKey {
+    pub(crate) key: Key,
     /// The parts of the key that the policy's pattern captured.
-    pub captures: Vec<Bytes>,
+    pub(crate) captures: Vec<Bytes>,
     /// Validators of the cached value, for a conditional fetch.
-    pub known: Option<Validators>,
+    pub(crate) known: Option<Validators>,
 }
 
 /// Adapts a [`BatchSource`] to [`Source`] by batching its fetches.
 #[derive(Debug)]
-pub struct Batches<S>(Arc<BatchQueue<S>>);
+pub(crate) struct Batches<S>(Arc<BatchQueue<S>>);
 
 #[derive(Debug)]
 struct BatchQueue<S> {
@@ -131,7 +109,7 @@ impl BatchKey {
 }
 
 impl<S: BatchSource> Batches<S> {
-    pub fn new(source: S, bounds: Bounds, parts: Parts<'_>) -> Self {
+    pub(crate) fn new(source: S, bounds: Bounds, parts: Parts<'_>) -> Self {
         Self(Arc::new(BatchQueue {
             source,
             bounds,
@@ -171,28 +149,12 @@ impl<S: BatchSource> Source for Batches<S> {
         })
     }
 
-    fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
-        self.0.source.events()
-    }
-
-    fn subscriber(&self) -> Option<&Subscriber> {
-        self.0.source.subscriber()
-    }
-
-    fn lagging_calls(&self) -> u64 {
-        self.0.source.lagging_calls()
-    }
-
-    fn standby_misses(&self) -> Option<u64> {
-        self.0.source.standby_misses()
+    fn changes(&self) -> &dyn SourceChanges {
+        self.0.source.changes()
     }
 
     fn take_batched_fetches(&self) -> u64 {
         std::mem::take(&mut self.0.state.lock().batched_fetches)
-    }
-
-    fn notification_problem(&self) -> Option<String> {
-        self.0.source.notification_problem()
     }
 }
 

@@ -27,7 +27,7 @@ pub(super) struct BodyBudget {
     free_kib: Arc<Semaphore>,
 }
 
-/// A reservation in a [`BodyBudget`], released on drop.
+/// A reservation in a `BodyBudget`, released on drop.
 pub type BodyPermit = OwnedSemaphorePermit;
 
 impl BodyWorkers {

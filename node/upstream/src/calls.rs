@@ -3,9 +3,9 @@
 //! ```text
 //! acquire ─► call ─┬─► result
 //!                  └─► silent for 4 s ─► late ─┬─► result, within 60 s
-//!                                              └─► cancelled, because another call needs the slot
+//!                                              └─► cancelled, because another call needs the turn
 //! ```
-//! A late call may be slow or lost. The oldest few always keep their slots, so that a slow upstream gets to
+//! A late call may be slow or lost. The oldest few always keep their turns, so that a slow upstream gets to
 //! respond even under a backlog. The others give way, so that lost calls do not prolong an outage. Once a
 //! response has been slow, calls may take as long before they count as silent.
 
@@ -16,15 +16,15 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-use super::{Bounds, FetchResult, LimitShare, limits::CallSlots};
+use super::{Bounds, FetchResult, LimitShare, limits::CallTurns};
 
-/// Late calls can keep one slot in this many, which is half of the slots that are reserved for misses.
+/// Late calls can keep one turn in this many, which is half of the turns that are reserved for misses.
 const LATE_SHARE: usize = 8;
 
 /// The calls of one upstream on this node.
 #[derive(Debug)]
 pub(super) struct Calls {
-    slots: CallSlots,
+    turns: CallTurns,
     max_concurrent: usize,
     bounds: Bounds,
     state: Mutex<CallsState>,
@@ -33,14 +33,14 @@ pub(super) struct Calls {
 /// The right to make one call.
 pub(super) struct CallPermit {
     calls: Arc<Calls>,
-    slot: Option<OwnedSemaphorePermit>,
+    turn: Option<OwnedSemaphorePermit>,
     /// Set once the call is late.
     cancelled: Option<Arc<CancellationToken>>,
 }
 
 #[derive(Debug, Default)]
 struct CallsState {
-    /// The calls that have a slot or wait for one, apart from the cancelled ones.
+    /// The calls that have a turn or wait for one, apart from the cancelled ones.
     count: usize,
     /// Cancels each late call. The oldest is first.
     late: Vec<Arc<CancellationToken>>,
@@ -55,7 +55,7 @@ impl Calls {
         bounds: Bounds,
     ) -> Arc<Self> {
         Arc::new(Self {
-            slots: CallSlots::new(max_concurrent, share),
+            turns: CallTurns::new(max_concurrent, share),
             max_concurrent,
             bounds,
             state: Mutex::default(),
@@ -63,18 +63,18 @@ impl Calls {
     }
 
     pub(super) fn share(&self) -> LimitShare {
-        self.slots.share()
+        self.turns.share()
     }
 
-    /// Waits for a slot, which a late call may have to give up.
+    /// Waits for a turn, which a late call may have to give up.
     pub(super) async fn acquire(self: &Arc<Self>) -> CallPermit {
         let mut permit = CallPermit {
             calls: self.clone(),
-            slot: None,
+            turn: None,
             cancelled: None,
         };
         self.update(|state| state.count += 1);
-        permit.slot = self.slots.acquire().await;
+        permit.turn = self.turns.acquire().await;
         permit
     }
 
@@ -82,7 +82,7 @@ impl Calls {
         self.share().of_count(self.max_concurrent)
     }
 
-    /// Applies `change`, and cancels the late calls whose slots others wait for.
+    /// Applies `change`, and cancels the late calls whose turns others wait for.
     fn update(&self, change: impl FnOnce(&mut CallsState)) {
         let limit = self.limit();
         let kept = (limit / LATE_SHARE).max(1);
@@ -146,9 +146,9 @@ impl CallPermit {
             state.late.push(cancelled);
             state.slowness = Duration::ZERO;
         });
-        // A lost call must not keep the only slot, and a slow one must be able to finish.
+        // A lost call must not keep the only turn, and a slow one must be able to finish.
         if self.calls.limit() == 1 {
-            self.slot = None;
+            self.turn = None;
         }
     }
 }
@@ -214,7 +214,7 @@ mod tests {
             let mut late: Vec<_> = std::iter::from_fn(acquire).collect();
             assert_eq!(late.len(), limit);
             late.iter_mut().for_each(CallPermit::set_late);
-            assert!(!late.iter().any(is_cancelled), "no other call needs a slot");
+            assert!(!late.iter().any(is_cancelled), "no other call needs a turn");
 
             let mut new: Vec<_> = (0..limit).map(|_| calls.acquire().boxed()).collect();
             let mut permits = Vec::new();
@@ -223,7 +223,7 @@ mod tests {
             assert!(cancelled.iter().all(is_cancelled) && !late.iter().any(is_cancelled));
             drop(cancelled);
             new.retain_mut(|call| call.now_or_never().map(|it| permits.push(it)).is_none());
-            assert_eq!(permits.len(), free, "with {limit} slots");
+            assert_eq!(permits.len(), free, "with {limit} turns");
 
             drop((late, new, permits));
             let state = calls.state.lock();

@@ -35,7 +35,7 @@ impl ChangeFeed {
         } else {
             let mut subscribers = Vec::new();
             for upstream in &upstreams {
-                subscribers.push(upstream.source.subscriber()?.clone());
+                subscribers.push(upstream.source.changes().subscriber()?.clone());
                 upstream.has_notifications.store(true, Ordering::Relaxed);
             }
             Listener::new(subscribers).events().boxed()
@@ -45,6 +45,10 @@ impl ChangeFeed {
 }
 
 fn share_tags(one: &Upstream, other: &Upstream) -> bool {
-    let subscribers = one.source.subscriber().zip(other.source.subscriber());
+    let subscribers = one
+        .source
+        .changes()
+        .subscriber()
+        .zip(other.source.changes().subscriber());
     subscribers.is_some_and(|(one, other)| one.shares_tags_with(other))
 }

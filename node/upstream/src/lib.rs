@@ -1,24 +1,22 @@
 //! Upstreams: the named data sources that the cache fetches values from.
 //!
 //! ```text
-//! config ─► Spec ─ Kind::build ─► Source ◄── fetch(params) ──── Upstream ◄── refresh
+//! config ─► Spec ─ Kind::build ─► Source ◄── fetch(params) ──── Upstream ◄── flights
 //!                                   └─ or Batches, around a BatchSource
 //! ```
 //! A fetch returns a complete value or a failure within the upstream's timeout. A failure never
 //! contains a response body, URL or credential; `cause` explains it to operators. Scheduling,
-//! coalescing and storing fetches are the job of the node's `refresh`.
+//! coalescing and storing fetches are the job of `holdfast-fetch`.
 //!
 //! To add a kind, implement `Kind` and `Source` (or `BatchSource`) in a module here, add variants
-//! to `Spec` and `InvalidUpstream`, and parse its section in the node's `config::upstreams`.
-//!
-//! This crate has no stable API of its own. The node exports it as `holdfast_node::upstream`,
-//! and its log lines and spans name that path as their target, so that `RUST_LOG` filters cover them.
+//! to `Spec` and `InvalidUpstream`, and parse its section in `holdfast-config`.
 
 #![forbid(unsafe_code)]
 
-pub mod batches;
+mod batches;
 pub mod cause;
 pub mod directives;
+mod fields;
 pub mod file;
 pub mod grpc;
 pub mod http;
@@ -131,6 +129,31 @@ pub trait Source: fmt::Debug + Send + Sync {
     /// Fetches one key within the kind's [`Bounds`]. Dropping the future cancels the call.
     fn fetch<'a>(&'a self, params: FetchParams<'a>) -> BoxFuture<'a, FetchResult>;
 
+    fn changes(&self) -> &dyn SourceChanges {
+        &NoChanges
+    }
+
+    /// Returns how many fetches have shared the call of another since this was last called.
+    fn take_batched_fetches(&self) -> u64 {
+        0
+    }
+
+    /// Returns whether an [`Embedded`] source ends its own calls in time, as under an explicit `fetch_timeout`.
+    fn has_own_timeout(&self) -> bool {
+        false
+    }
+
+    /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
+    fn cut_backoff_short(&self) {}
+
+    /// Creates the span for one fetch of a traced request.
+    fn span(&self, upstream: &str) -> Span {
+        tracing::info_span!("upstream.fetch", holdfast.upstream = upstream)
+    }
+}
+
+/// What a source knows about changes to its values.
+pub trait SourceChanges: Send + Sync {
     /// Streams what changes at the upstream, or returns `None` if it has no notifications.
     /// The stream manages its own connection.
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
@@ -158,29 +181,12 @@ pub trait Source: fmt::Debug + Send + Sync {
     fn standby_misses(&self) -> Option<u64> {
         None
     }
-
-    /// Returns how many fetches have shared the call of another since this was last called.
-    fn take_batched_fetches(&self) -> u64 {
-        0
-    }
-
-    /// Returns whether an [`Embedded`] source ends its own calls in time, as under an explicit `fetch_timeout`.
-    fn has_own_timeout(&self) -> bool {
-        false
-    }
-
-    /// Lets the next fetch retry a dependency that is in backoff, such as a token issuer.
-    fn cut_backoff_short(&self) {}
-
-    /// Creates the span for one fetch of a traced request.
-    fn span(&self, upstream: &str) -> Span {
-        tracing::info_span!(
-            target: "holdfast_node::upstream",
-            "upstream.fetch",
-            holdfast.upstream = upstream
-        )
-    }
 }
+
+/// The changes of a source that reports none.
+pub struct NoChanges;
+
+impl SourceChanges for NoChanges {}
 
 /// An event in an upstream's change notifications.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -487,9 +493,9 @@ impl Upstream {
         self.source.span(&self.name)
     }
 
-    /// See [`Source::events`].
-    pub fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
-        let events = self.source.events()?;
+    /// See [`SourceChanges::events`].
+    pub(crate) fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
+        let events = self.source.changes().events()?;
         self.has_notifications.store(true, Ordering::Relaxed);
         Some(events)
     }
@@ -499,19 +505,19 @@ impl Upstream {
         self.has_notifications.load(Ordering::Relaxed)
     }
 
-    /// See [`Source::notification_problem`].
+    /// See [`SourceChanges::notification_problem`].
     pub fn notification_problem(&self) -> Option<String> {
-        self.source.notification_problem()
+        self.source.changes().notification_problem()
     }
 
-    /// See [`Source::lagging_calls`].
+    /// See [`SourceChanges::lagging_calls`].
     pub fn lagging_calls(&self) -> u64 {
-        self.source.lagging_calls()
+        self.source.changes().lagging_calls()
     }
 
-    /// See [`Source::standby_misses`].
+    /// See [`SourceChanges::standby_misses`].
     pub fn standby_misses(&self) -> Option<u64> {
-        self.source.standby_misses()
+        self.source.changes().standby_misses()
     }
 
     /// Returns the settings of a query that takes tags from its result.

@@ -112,13 +112,13 @@ impl LimitShare {
 /// Limits concurrent calls to a share that may change. A smaller share makes each call take more of
 /// a fixed number of permits.
 #[derive(Debug)]
-pub(super) struct CallSlots {
+pub(super) struct CallTurns {
     permits: Arc<Semaphore>,
     max_concurrent: usize,
     share: Arc<Mutex<LimitShare>>,
 }
 
-impl CallSlots {
+impl CallTurns {
     /// More than the square of any configurable limit, so that rounding admits no extra call.
     const PERMITS: u32 = 1 << 28;
 
@@ -134,7 +134,7 @@ impl CallSlots {
         *self.share.lock()
     }
 
-    /// Waits for a slot. The semaphore is never closed, so the result is always `Some`.
+    /// Waits for a turn. The semaphore is never closed, so the result is always `Some`.
     pub(super) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
         let calls = self.share().of_count(self.max_concurrent);
         let weight = u32::try_from(calls).map_or(1, |calls| (Self::PERMITS / calls).max(1));
@@ -258,11 +258,11 @@ mod tests {
     }
 
     #[test]
-    fn call_slots_follow_the_share() {
+    fn call_turns_follow_the_share() {
         let share: Arc<Mutex<LimitShare>> = Arc::default();
-        let slots = CallSlots::new(9, share.clone());
+        let turns = CallTurns::new(9, share.clone());
         let take_all = || {
-            let held: Vec<_> = std::iter::from_fn(|| slots.acquire().now_or_never()).collect();
+            let held: Vec<_> = std::iter::from_fn(|| turns.acquire().now_or_never()).collect();
             held.len()
         };
         assert_eq!(take_all(), 9);

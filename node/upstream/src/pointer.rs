@@ -12,7 +12,7 @@ use serde::{
 };
 use serde_json::value::RawValue;
 
-use super::body;
+use crate::fields;
 
 /// Bounds the cost of a lookup, since each step may scan its whole subtree.
 const STEPS_MAX: usize = 64;
@@ -63,7 +63,7 @@ impl Pointer {
         let whole: &RawValue = serde_json::from_str(json).map_err(|_| FailureClass::Malformed)?;
         self.0.iter().try_fold(whole.get(), |found, step| {
             let next = match found.as_bytes().first() {
-                Some(b'{') => body::fields(found, std::slice::from_ref(step))?.pop(),
+                Some(b'{') => fields::fields(found, std::slice::from_ref(step))?.pop(),
                 Some(b'[') => Some(item(found, step)?),
                 _ => None,
             };

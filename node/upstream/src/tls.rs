@@ -32,10 +32,7 @@ impl SystemRoots {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             if roots.is_empty() {
-                tracing::warn!(
-                    target: "holdfast_node::upstream::tls",
-                    "no system root certificates found; every https fetch will fail"
-                );
+                tracing::warn!("no system root certificates found; every https fetch will fail");
             }
             Arc::new(roots)
         };

@@ -5,7 +5,7 @@
 const HEAP_MIB: usize = 4;
 
 libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
-    holdfast_node::upstream::http::auth::aws_request,
+    holdfast_upstream::http::auth::aws_request,
     HEAP_MIB,
     input
 ));

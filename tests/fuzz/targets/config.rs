@@ -5,7 +5,7 @@
 const HEAP_MIB: usize = 256;
 
 libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
-    holdfast_node::fuzz::config,
+    holdfast_config::fuzz::config,
     HEAP_MIB,
     input
 ));

@@ -4,4 +4,8 @@
 
 const HEAP_MIB: usize = 4;
 
-libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(holdfast_node::fuzz::glob, HEAP_MIB, input));
+libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
+    holdfast_redis::fuzz::glob,
+    HEAP_MIB,
+    input
+));

@@ -4,8 +4,4 @@
 
 const HEAP_MIB: usize = 64;
 
-libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
-    holdfast_node::fuzz::http1,
-    HEAP_MIB,
-    input
-));
+libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(holdfast_net::fuzz::http1, HEAP_MIB, input));

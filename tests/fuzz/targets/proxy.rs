@@ -5,7 +5,7 @@
 const HEAP_MIB: usize = 64;
 
 libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
-    holdfast_node::fuzz::proxy,
+    holdfast_proxy::fuzz::proxy,
     HEAP_MIB,
     input
 ));

@@ -4,4 +4,4 @@
 
 const HEAP_MIB: usize = 64;
 
-libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(holdfast_node::fuzz::rest, HEAP_MIB, input));
+libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(holdfast_api::fuzz::rest, HEAP_MIB, input));

@@ -5,7 +5,7 @@
 const HEAP_MIB: usize = 32;
 
 libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
-    holdfast_node::fuzz::template,
+    holdfast_policy::fuzz::template,
     HEAP_MIB,
     input
 ));

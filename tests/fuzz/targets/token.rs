@@ -5,7 +5,7 @@
 const HEAP_MIB: usize = 4;
 
 libfuzzer_sys::fuzz_target!(|input| holdfast_fuzz::run(
-    holdfast_node::fuzz::token,
+    holdfast_cache::fuzz::token,
     HEAP_MIB,
     input
 ));

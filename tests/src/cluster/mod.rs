@@ -20,13 +20,11 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use futures::future::try_join_all;
 use holdfast_client::{Builder, Client, Consistency, Follow, Tls};
-use holdfast_node::{
-    Node,
-    config::{Config, ConfigError},
-    upstream::{Embedded, Spec},
-};
+use holdfast_config::{Config, ConfigError};
+use holdfast_node::Node;
 pub use holdfast_raft::harness::{PATIENCE, free_port_and};
 use holdfast_raft::{Clock, harness};
+use holdfast_upstream::{Embedded, Spec};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

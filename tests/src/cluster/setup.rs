@@ -7,9 +7,9 @@ use std::{
 
 use anyhow::Context;
 use holdfast_client::Tls;
-use holdfast_node::upstream::Source;
 use holdfast_proto::SlotRule;
 use holdfast_raft::{Clock, harness::free_port_and};
+use holdfast_upstream::Source;
 use tracing_subscriber::EnvFilter;
 
 use super::{Addresses, Cluster, Slot};

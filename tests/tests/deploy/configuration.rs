@@ -305,7 +305,7 @@ fn our_programs_take_the_arguments_of_their_containers() {
 #[test]
 #[ignore = "needs helm"]
 fn only_restart_settings_roll_the_pods() {
-    let source = read("node/src/config/mod.rs");
+    let source = read("node/config/src/lib.rs");
     let (_, restarts) = source.split_once("fn needs_restart_for").unwrap();
     let (restarts, _) = restarts.split_once("\n    }\n").unwrap();
     let pods = |set: &str| {

@@ -16,8 +16,8 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use holdfast_node::telemetry::methods::{Kind, Method};
 use holdfast_proto::verdict::{Condition, VOTER_OUTAGE_MAX};
+use holdfast_telemetry::methods::{Kind, Method};
 use serde_json::{Value, json};
 
 use self::{dashboard::Dashboard, expression::series, promtool::promtool};

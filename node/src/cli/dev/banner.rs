@@ -6,13 +6,14 @@ use std::{
     fs::File,
     io::{self, Write as _},
     net::SocketAddr,
-    os::fd::AsFd as _,
-    os::unix::fs::PermissionsExt,
+    os::{fd::AsFd as _, unix::fs::PermissionsExt},
     path::{Path, PathBuf},
 };
 
+use holdfast_policy::Policies;
+use holdfast_upstream::http::reverse::Fallback;
+
 use super::{Arguments, DEMO, PROXY, PROXY_OFFSET, ROUND_TRIP};
-use crate::{policy::Policies, upstream::http::reverse::Fallback};
 
 const CLIENT: &str = "holdfast";
 /// The port of the CLI's default endpoint.

@@ -5,14 +5,13 @@ use std::{future, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use holdfast_net::ServerHandle;
 use holdfast_raft::Clock;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
     sync::mpsc,
 };
-
-use crate::net::ServerHandle;
 
 /// The maximum number of delayed chunks per direction.
 const CHUNKS_IN_FLIGHT: usize = 4096;

@@ -22,6 +22,8 @@ use std::{
 };
 
 use futures::future::{join_all, select_all, try_join_all};
+use holdfast_config::{Config, ConfigError, Engine, Overrides, Place};
+use holdfast_net::{BoundSocket, ListenError, resources};
 use holdfast_raft::Clock;
 use serde_json::json;
 
@@ -31,11 +33,7 @@ use self::{
     upstream::{DEMO, DemoUpstream},
 };
 use super::process::{CliError, Signals, load, path_parser};
-use crate::{
-    config::{Config, ConfigError, Engine, Overrides, Place},
-    net::{BoundSocket, ListenError, resources},
-    server::{Node, StartError, resident_target},
-};
+use crate::server::{Node, StartError, resident_target};
 
 const PORTS_PER_NODE: u16 = 10;
 const PROXY_OFFSET: u16 = 3;

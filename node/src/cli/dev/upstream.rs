@@ -18,10 +18,9 @@ use axum::{
     response::IntoResponse,
     routing::get,
 };
+use holdfast_net::ServerHandle;
 use holdfast_raft::Clock;
 use tokio::net::TcpListener;
-
-use crate::net::ServerHandle;
 
 /// The upstream's name and the first segment of its keys.
 pub(super) const DEMO: &str = "demo";

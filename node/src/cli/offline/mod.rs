@@ -9,6 +9,7 @@ mod service;
 use std::{env, ffi::OsString, path::Path, time::Duration};
 
 use clap::Args;
+use holdfast_config::{Config, ConfigError, Engine, Overrides};
 use holdfast_raft::{Clock, FoundError, Founded, Lineage, Recovered, Recovery};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -17,7 +18,6 @@ use self::{
     service::{Service, UNIT},
 };
 use super::process::{CliError, DataDir};
-use crate::config::{Config, ConfigError, Engine, Overrides};
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {

@@ -7,14 +7,12 @@ use clap::{
     builder::{PossibleValuesParser, TypedValueParser},
     value_parser,
 };
+use holdfast_net::resources;
 use holdfast_proto::{SlotRule, Token};
 use holdfast_raft::ReshardStep;
 
 use super::bar;
-use crate::{
-    cli::process::{CliError, path_parser},
-    net::resources,
-};
+use crate::cli::process::{CliError, path_parser};
 
 #[derive(Debug, Args)]
 pub(crate) struct Reshard {

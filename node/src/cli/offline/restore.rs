@@ -9,6 +9,8 @@ use std::{
 };
 
 use clap::Args;
+use holdfast_config::Config;
+use holdfast_net::resources;
 use holdfast_raft::{Clock, ClusterShape, Founded};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,11 +19,7 @@ use super::{
     reshard::with_step_progress,
     service::{Service, UNIT},
 };
-use crate::{
-    cli::process::{CliError, DataDir, path_parser},
-    config::Config,
-    net::resources,
-};
+use crate::cli::process::{CliError, DataDir, path_parser};
 
 /// The directories that the unit's `PrivateTmp` and `ProtectHome` hide from the node.
 const HIDDEN_FROM_SERVICE: [&str; 5] = ["/tmp", "/var/tmp", "/home", "/root", "/run/user"];

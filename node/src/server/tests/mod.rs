@@ -5,6 +5,8 @@ mod untaken;
 
 use std::path::Path;
 
+use holdfast_config::Overrides;
+use holdfast_error::error_of;
 use holdfast_proto::{
     peer::{FetchRequest, refresh_service_client::RefreshServiceClient},
     v1::{
@@ -25,7 +27,6 @@ use tonic_health::{
 };
 
 use super::*;
-use crate::{config::Overrides, error::error_of};
 
 /// One that forms a cluster of its own on any ports.
 fn config(dir: &Path, overrides: Overrides) -> Config {
@@ -196,7 +197,7 @@ async fn a_method_that_clients_do_not_have_is_unimplemented_and_counted() {
     assert_eq!(status.code(), Code::Unimplemented);
     assert_eq!(
         node.metrics()
-            .requests_counted("other", "ERROR", crate::error::Code::Unimplemented),
+            .requests_counted("other", "ERROR", holdfast_error::Code::Unimplemented),
         1
     );
     node.stop().await;

@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_cache::{
+    ConcurrentWrites, ExpiryCondition, Mutation, Speculation, Txn, TxnOp, WriteOrder, WriteResult,
+};
 use holdfast_proto::{
     Token,
     limits::CLIENT_MESSAGE_BYTES_MAX,
@@ -16,9 +19,6 @@ use holdfast_raft::harness::PATIENCE;
 use tonic::Streaming;
 
 use super::{Node, alone, channel};
-use crate::cache::{
-    ConcurrentWrites, ExpiryCondition, Mutation, Speculation, Txn, TxnOp, WriteOrder, WriteResult,
-};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

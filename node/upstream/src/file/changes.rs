@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::{FileStamp, open_below, open_if_finished, writers::Writers};
-use crate::FetchFailed;
+use crate::{FetchFailed, file::DIRECTORIES_MAX};
 
 /// Delay between an event and the scan, since related files change together.
 const DEBOUNCE: Duration = Duration::from_millis(20);
@@ -34,8 +34,6 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 const UNFINISHED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of most recently fetched keys that are always tracked. At most twice as many are.
 const KEYS: usize = 10_000;
-/// Maximum number of watched directories. The periodic scan covers the rest.
-pub(super) const DIRECTORIES_MAX: usize = 1_000;
 
 /// The files that an upstream has fetched.
 #[derive(Debug, Default)]
@@ -119,9 +117,7 @@ fn watcher(hint: &Arc<Notify>) -> Option<RecommendedWatcher> {
     let on_event = move |_: notify::Result<notify::Event>| hint.notify_one();
     RecommendedWatcher::new(on_event, Config::default().with_event_kinds(kinds))
         .inspect_err(|error| {
-            tracing::warn!(
-                target: "holdfast_node::upstream::file::changes",
-                %error,
+            tracing::warn!(%error,
                 "cannot watch files for changes; polling instead"
             );
         })
@@ -234,9 +230,7 @@ impl ChangeScanner {
         for directory in &directories {
             let path = self.directory.join(directory);
             if let Err(error) = watcher.watch(&path, RecursiveMode::NonRecursive) {
-                tracing::debug!(
-                    target: "holdfast_node::upstream::file::changes",
-                    %error,
+                tracing::debug!(%error,
                     "cannot watch a directory"
                 );
             }

@@ -12,8 +12,6 @@
 
 mod beneath;
 mod changes;
-#[cfg(target_os = "linux")]
-mod open_writes;
 mod writers;
 
 use std::{
@@ -21,8 +19,9 @@ use std::{
 };
 
 use futures::{
+    StreamExt as _,
     future::BoxFuture,
-    stream::{self, BoxStream, StreamExt as _},
+    stream::{self, BoxStream},
 };
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_runtime::{
@@ -44,6 +43,10 @@ use super::{
     body,
     template::PathTemplate,
 };
+use crate::SourceChanges;
+
+/// Maximum number of watched directories. The periodic scan covers the rest.
+pub(super) const DIRECTORIES_MAX: usize = 1_000;
 
 /// Default content types by file extension.
 const CONTENT_TYPES: [(&str, &str); 7] = [
@@ -143,7 +146,7 @@ impl FileSource {
     ) -> Result<Fetched, FetchFailed> {
         let filled = self.spec.path.fill(params.key, params.captures);
         let path = filled.map_err(|reason| {
-            tracing::debug!(target: "holdfast_node::upstream::file", %reason, "fetch refused");
+            tracing::debug!(%reason, "fetch refused");
             FailureClass::Refused
         })?;
         let content_type = self.content_type(&path);
@@ -268,6 +271,12 @@ impl Source for FileSource {
         })
     }
 
+    fn changes(&self) -> &dyn SourceChanges {
+        self
+    }
+}
+
+impl SourceChanges for FileSource {
     /// Only files that this instance has fetched are watched, so revalidation also restores watches.
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         let directory = self.spec.path.directory().to_owned();

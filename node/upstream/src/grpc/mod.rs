@@ -287,7 +287,6 @@ impl Loader {
                 if self.without_batches_until.swap(until, Ordering::Relaxed) == 0 {
                     let upstream = self.name.as_str();
                     tracing::info!(
-                        target: "holdfast_node::upstream::grpc",
                         upstream,
                         "the loader does not implement LoadBatch; loading keys one at a time"
                     );
@@ -343,7 +342,6 @@ impl Loader {
                 Err(status) if status.source().is_some() => {
                     let cause = status.source().map(cause::chain).unwrap_or_default();
                     tracing::debug!(
-                        target: "holdfast_node::upstream::grpc",
                         upstream = self.name,
                         cause,
                         "a call ended without a response"
@@ -358,9 +356,7 @@ impl Loader {
                 answered => {
                     lease.is_dead = false;
                     if let Err(status) = &answered {
-                        tracing::debug!(
-                            target: "holdfast_node::upstream::grpc",
-                            upstream = self.name, code = ?status.code(),
+                        tracing::debug!(upstream = self.name, code = ?status.code(),
                             "a call failed"
                         );
                     }

@@ -17,12 +17,13 @@ use tower::BoxError;
 use super::{
     CompleteBody,
     connection::{Connection, SendError},
-    dial::{DialError, Dialer},
+    dial::Dialer,
     origin::Origin,
     pool::Pool,
     proxy::ProxyError,
     redirect::AddressPolicy,
     request::OriginRequest,
+    socket::DialError,
     upload::Upload,
 };
 use crate::{
@@ -140,9 +141,7 @@ impl Client {
                 Err(SendError { error, .. }) => {
                     self.pool.drop_older_than(&used);
                     let upstream = self.name.as_str();
-                    tracing::debug!(
-                        target: "holdfast_node::upstream::http::client",
-                        upstream, %error,
+                    tracing::debug!(upstream, %error,
                         "a reused connection closed; retrying on a new one"
                     );
                 }
@@ -259,11 +258,7 @@ impl Client {
     /// Logs the error and converts it. The cause omits the URL, which would contain the key.
     fn failed(&self, error: &RequestError) -> FetchFailed {
         let cause = cause::chain(error);
-        tracing::debug!(
-            target: "holdfast_node::upstream::http::client",
-            upstream = self.name, cause,
-            "fetch failed"
-        );
+        tracing::debug!(upstream = self.name, cause, "fetch failed");
         FetchFailed::from(error.class()).because(cause)
     }
 }

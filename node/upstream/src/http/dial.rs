@@ -6,7 +6,7 @@
 
 use std::{
     fmt, io,
-    net::{IpAddr, SocketAddr, ToSocketAddrs},
+    net::{IpAddr, SocketAddr, ToSocketAddrs as _},
     path::PathBuf,
     pin::pin,
     sync::Arc,
@@ -14,9 +14,8 @@ use std::{
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use holdfast_proto::v1::FailureClass;
 use holdfast_runtime::clock::Clock;
-use rustls::{CertificateError, ClientConfig, pki_types::ServerName};
+use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     net::{TcpStream, UnixStream},
     sync::Semaphore,
@@ -29,8 +28,9 @@ use super::{
     origin::Origin,
     proxy::{Proxy, ProxyError},
     redirect::AddressPolicy,
-    tunnel::{ByteStream, RouteMemory, Tunnel},
+    tunnel::{RouteMemory, Tunnel},
 };
+use crate::http::socket::{DialError, Socket};
 
 /// The head start of each address over the next (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -54,37 +54,6 @@ pub(super) struct Dialer {
     look_ups: Arc<Semaphore>,
     route: Arc<RouteMemory>,
     clock: Clock,
-}
-
-/// An open connection, before its handshakes.
-pub(super) struct Socket {
-    pub(super) stream: Box<dyn ByteStream>,
-    /// See [`Connection::address`].
-    pub(super) address: Option<SocketAddr>,
-    pub(super) is_tunnelled: bool,
-}
-
-/// Why a connection could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum DialError {
-    #[error("no connection within connect_timeout")]
-    Timeout,
-    #[error("cannot resolve the host name: {0}")]
-    Resolve(io::Error),
-    #[error("the redirect leads to a loopback, link-local or metadata address, or to this node")]
-    Forbidden,
-    #[error("cannot connect: {0}")]
-    Connect(io::Error),
-    #[error("TLS handshake failed: {0}")]
-    Tls(io::Error),
-    #[error(
-        "the server's certificate is not trusted; set `tls.ca` to its CA, or to the certificate if it is self-signed"
-    )]
-    Untrusted,
-    #[error("HTTP handshake failed: {0}")]
-    Handshake(#[from] hyper::Error),
-    #[error(transparent)]
-    Proxy(#[from] ProxyError),
 }
 
 impl Dialer {
@@ -268,40 +237,9 @@ impl Dialer {
     }
 }
 
-impl Socket {
-    fn direct(stream: impl ByteStream, address: Option<SocketAddr>) -> Self {
-        Self {
-            stream: Box::new(stream),
-            address,
-            is_tunnelled: false,
-        }
-    }
-}
-
 impl fmt::Debug for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Dialer")
-    }
-}
-
-impl DialError {
-    fn from_tls(error: io::Error) -> Self {
-        match error
-            .get_ref()
-            .and_then(|inner| inner.downcast_ref::<rustls::Error>())
-        {
-            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
-                Self::Untrusted
-            }
-            _ => Self::Tls(error),
-        }
-    }
-
-    pub(super) fn class(&self) -> FailureClass {
-        match self {
-            Self::Forbidden => FailureClass::Redirect,
-            _ => FailureClass::Connect,
-        }
     }
 }
 

@@ -28,14 +28,14 @@ const VALIDATOR_BYTES_MAX: usize = 256;
 
 /// When a request was sent and its response arrived, on this node's wall clock.
 #[derive(Debug, Clone, Copy)]
-pub struct ExchangeTimes {
+pub struct ResponseTimes {
     pub requested_ms: u64,
     pub received_ms: u64,
 }
 
 /// Returns the response's caching instructions, before any policy is applied.
 /// The age is that of the `Age` header. The caller counts `Date`, since a 304 may inherit its lifetime.
-pub fn parse(headers: &HeaderMap, times: ExchangeTimes) -> CacheDirectives {
+pub fn parse(headers: &HeaderMap, times: ResponseTimes) -> CacheDirectives {
     parse_with_directives(headers, times).0
 }
 
@@ -43,7 +43,7 @@ pub fn parse(headers: &HeaderMap, times: ExchangeTimes) -> CacheDirectives {
 /// one by one.
 pub(super) fn parse_with_directives(
     headers: &HeaderMap,
-    times: ExchangeTimes,
+    times: ResponseTimes,
 ) -> (CacheDirectives, Directives) {
     let mut control = CacheControl::of(headers);
     // `Vary: *` matches no later request, so every reuse needs validation (RFC 9111 §4.1).
@@ -123,7 +123,7 @@ pub(super) fn add_redirect(
 ///
 /// `Last-Modified` counts whole seconds, and so does the `ETag` that nginx derives from it. Unless that second had
 /// ended when the origin read the content, neither would show a second change within it (RFC 9110 §8.8.2.2).
-pub fn validators(headers: &HeaderMap, times: ExchangeTimes, source: u64) -> Option<Validators> {
+pub fn validators(headers: &HeaderMap, times: ResponseTimes, source: u64) -> Option<Validators> {
     let date = |name| headers.get(name).and_then(date_ms);
     // An origin sets `Date` when it responds, and may have read the content as soon as it had the request.
     let took_ms = times.received_ms.saturating_sub(times.requested_ms);
@@ -312,7 +312,7 @@ mod tests {
     }
 
     fn parse_headers(pairs: &[(&str, &str)]) -> CacheDirectives {
-        let times = ExchangeTimes {
+        let times = ResponseTimes {
             requested_ms: NOW_MS,
             received_ms: NOW_MS,
         };
@@ -465,7 +465,7 @@ mod tests {
             let (modified, date) = (at(modified), date.map(at));
             let mut fields = vec![("etag", "\"1\""), ("last-modified", &modified)];
             fields.extend(date.as_deref().map(|date| ("date", date)));
-            let times = ExchangeTimes {
+            let times = ResponseTimes {
                 requested_ms: NOW_MS - took_ms,
                 received_ms: NOW_MS,
             };

@@ -6,13 +6,13 @@
 use std::{collections::HashSet, hash::Hash};
 
 use holdfast_proto::Key;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, AsHeaderName, HeaderMap, HeaderName, HeaderValue};
 use url::Url;
 
-use super::{InvalidHttp, auth};
+use super::InvalidHttp;
 use crate::{
     coding::Coding,
-    secret::Secrets,
+    secret::{Secret, Secrets},
     template::{Refused, TextTemplate},
 };
 
@@ -55,7 +55,7 @@ impl HeaderTemplates {
                 check_codings(template)?;
             }
             for secret in template.secrets() {
-                let value = auth::secret(secret, secrets)?;
+                let value = self::secret(secret, secrets)?;
                 HeaderValue::from_bytes(value.expose().as_bytes())
                     .map_err(|_| InvalidHttp::UnfitSecret(secret.to_owned()))?;
             }
@@ -126,6 +126,22 @@ fn check_codings(template: &TextTemplate) -> Result<(), InvalidHttp> {
     } else {
         Err(InvalidHttp::UnknownCoding)
     }
+}
+
+pub(super) fn secret<'s>(name: &str, secrets: &'s Secrets) -> Result<&'s Secret, InvalidHttp> {
+    let found = secrets.get(name);
+    found.ok_or_else(|| InvalidHttp::NoSuchSecret(name.to_owned()))
+}
+
+/// Returns the members of a comma-separated field, over all its lines.
+pub fn members(headers: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &[u8]> {
+    let lines = headers.get_all(name).into_iter();
+    lines.flat_map(|line| members_of(line.as_bytes()))
+}
+
+pub(crate) fn members_of(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let members = line.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
+    members.filter(|member| !member.is_empty())
 }
 
 #[cfg(test)]

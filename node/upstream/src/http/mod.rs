@@ -12,13 +12,14 @@
 
 pub mod auth;
 pub mod reverse;
+pub(crate) mod socket;
 
 mod client;
 mod complete;
 pub(super) mod connection;
 pub(super) mod dial;
 pub mod freshness;
-mod headers;
+pub mod headers;
 mod origin;
 mod pool;
 mod proxy;
@@ -26,7 +27,7 @@ mod redirect;
 mod reported;
 mod request;
 mod response;
-mod spec;
+pub mod spec;
 mod stream;
 mod tunnel;
 mod upload;
@@ -58,11 +59,12 @@ use tracing::{Span, field};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub(super) use self::headers::USER_AGENT;
+pub(crate) use self::redirect::OwnListeners;
 use self::{
-    auth::{Auth, AuthSpec, Credentials},
+    auth::{Auth, Credentials},
     client::{Client, OpenResponse},
     dial::Dialer,
-    freshness::ExchangeTimes,
+    freshness::ResponseTimes,
     headers::HeaderTemplates,
     origin::Origin,
     proxy::Proxy,
@@ -70,14 +72,13 @@ use self::{
     request::OriginRequest,
     response::BodyInfo,
     reverse::ConfiguredCredentials,
+    spec::auth::AuthSpec,
 };
 pub use self::{
     complete::CompleteBody,
     headers::is_valid_host,
-    redirect::OwnListeners,
     spec::{Endpoint, EndpointRegion, HttpSpec, Unframed, Verb},
 };
-pub use super::tls::Tls;
 use super::{
     Content, FetchFailed, FetchParams, FetchResult, Fetched, Parts, Source, Value,
     bodies::BodyWorkers,
@@ -151,7 +152,7 @@ struct Exchange {
     /// The credentials that the request was sent with.
     proof: Option<Credentials>,
     is_conditional: bool,
-    times: ExchangeTimes,
+    times: ResponseTimes,
 }
 
 impl Http {
@@ -165,7 +166,7 @@ impl Http {
         let headers = HeaderTemplates::check(&spec.headers, secrets)?;
         let in_body = spec.verb.body().into_iter().flat_map(BodyTemplate::secrets);
         for name in in_body.chain(spec.urls().flat_map(UrlTemplate::secrets)) {
-            auth::secret(name, secrets)?;
+            headers::secret(name, secrets)?;
         }
         if let Some(field) = headers::repeated(spec.select.iter()) {
             return Err(InvalidHttp::RepeatedField(field.clone()));
@@ -298,9 +299,7 @@ impl Http {
     fn mark_down(&self, place: usize, failed: FetchFailed) {
         let until = self.clock.monotonic_ms() + DOWN_FOR_MS;
         self.down_until[place].store(until, Ordering::Relaxed);
-        tracing::debug!(
-            target: "holdfast_node::upstream::http",
-            upstream = self.name, place, %failed,
+        tracing::debug!(upstream = self.name, place, %failed,
             "an upstream URL is unavailable"
         );
     }
@@ -428,7 +427,7 @@ impl Http {
             let requested_ms = self.clock.wall_ms();
             let (answered, proof) =
                 Box::pin(Self::send_authorized(client, &mut sent, policy, auth)).await?;
-            let times = ExchangeTimes {
+            let times = ResponseTimes {
                 requested_ms,
                 received_ms: self.clock.wall_ms(),
             };
@@ -608,9 +607,7 @@ impl Http {
             Ok(Ok(value)) => Ok(fetched(Content::Value(value))),
             Ok(Err((class, cause))) => Err(failure(class, cause)),
             Err(error) => {
-                tracing::error!(
-                    target: "holdfast_node::upstream::http",
-                    %error, upstream = self.name,
+                tracing::error!(%error, upstream = self.name,
                     "cannot process a response body"
                 );
                 Err(FailureClass::Malformed.into())
@@ -646,7 +643,6 @@ impl Source for Http {
     fn span(&self, upstream: &str) -> Span {
         let method = self.spec.verb.method();
         tracing::info_span!(
-            target: "holdfast_node::upstream::http",
             "upstream.fetch",
             otel.name = method.as_str(),
             otel.kind = "client",
@@ -671,7 +667,7 @@ fn should_fail_over(failed: FetchFailed) -> bool {
 }
 
 fn refused(reason: Refused) -> FetchFailed {
-    tracing::debug!(target: "holdfast_node::upstream::http", %reason, "fetch refused");
+    tracing::debug!(%reason, "fetch refused");
     failure(FailureClass::Refused, reason)
 }
 

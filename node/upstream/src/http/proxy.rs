@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{HttpSpec, InvalidHttp, auth, headers, origin::Origin};
+use super::{HttpSpec, InvalidHttp, headers, origin::Origin};
 use crate::secret::Secrets;
 
 /// The forward proxy of an upstream.
@@ -50,7 +50,7 @@ impl Proxy {
             return Ok(None);
         };
         let password = match &url.password_secret {
-            Some(name) => auth::secret(name, secrets)?.expose_password(),
+            Some(name) => headers::secret(name, secrets)?.expose_password(),
             None => "",
         };
         let authorization = url.user.as_ref().and_then(|user| {

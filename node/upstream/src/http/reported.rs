@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{HttpSpec, Verb};
-use crate::body;
+use crate::{body, fields};
 
 /// Returns the cause of the failure if `body` reports an error. A body that is not JSON reports
 /// none, whatever its content type.
@@ -17,7 +17,7 @@ pub(super) fn error(spec: &HttpSpec, body: &Bytes) -> Option<String> {
     let body = body::strip_bom(body.clone());
     let json = std::str::from_utf8(&body).ok()?;
     let Some(pointers) = fail_if else {
-        let errors = body::fields(json, &["errors".to_owned()])
+        let errors = fields::fields(json, &["errors".to_owned()])
             .ok()?
             .pop()??
             .get();

@@ -11,25 +11,18 @@ use std::{
 };
 
 use futures::future::{BoxFuture, TryFutureExt as _};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    time::timeout,
-};
+use tokio::time::timeout;
 
 use super::{
     Http,
-    dial::{DialError, Socket},
     origin::Origin,
     redirect::AddressPolicy,
+    socket::{DialError, Socket},
 };
+use crate::http::socket::ByteStream;
 
 /// How long a node tries its own route again, before it begins to depend on a peer.
 const RECHECK_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// A connection of any kind.
-pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> ByteStream for T {}
 
 /// A node that connects to an upstream's endpoints for this one.
 pub trait TunnelPeer: Send + Sync {

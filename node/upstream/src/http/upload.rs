@@ -15,7 +15,7 @@ use http_body_util::{BodyExt as _, combinators::UnsyncBoxBody};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub(super) type UploadBody = UnsyncBoxBody<Bytes, io::Error>;
+pub(crate) type UploadBody = UnsyncBoxBody<Bytes, io::Error>;
 
 /// A streamed body, which the first connection that sends its request takes.
 pub struct Upload {

@@ -20,7 +20,7 @@ use super::{
     PostgresSpec,
     connection::Dialer,
     failure::{CallError, Redacted},
-    query::quoted,
+    quoted,
     route::Routes,
 };
 use crate::UpstreamEvent;
@@ -133,7 +133,6 @@ impl Listener {
                     let error = ended.and_then(Result::err);
                     let error = error.as_ref().map(|error| Redacted(error).to_string());
                     tracing::warn!(
-                        target: "holdfast_node::upstream::postgres::changes",
                         upstream = self.upstream,
                         error,
                         "lost the connection for change notifications"
@@ -186,7 +185,6 @@ impl Listener {
             match subscribed {
                 Ok(subscription) => {
                     tracing::info!(
-                        target: "holdfast_node::upstream::postgres::changes",
                         upstream = self.upstream,
                         "listening for change notifications"
                     );
@@ -195,9 +193,7 @@ impl Listener {
                     return;
                 }
                 Err(error) if attempt.is_power_of_two() => {
-                    tracing::warn!(
-                        target: "holdfast_node::upstream::postgres::changes",
-                        upstream = self.upstream, attempt, %error,
+                    tracing::warn!(upstream = self.upstream, attempt, %error,
                         "cannot listen for change notifications"
                     );
                 }
@@ -210,9 +206,7 @@ impl Listener {
     fn ignore(&mut self, channel: &str, error: &str) {
         self.ignored += 1;
         if self.ignored.is_power_of_two() {
-            tracing::warn!(
-                target: "holdfast_node::upstream::postgres::changes",
-                upstream = self.upstream,
+            tracing::warn!(upstream = self.upstream,
                 channel,
                 ignored = self.ignored,
                 %error,
@@ -265,9 +259,7 @@ async fn probe(upstream: String, dialer: Arc<Dialer>, subscribers: Vec<Subscribe
         Ok::<_, CallError>(connection.await?)
     };
     if let Err(error) = notify.await {
-        tracing::debug!(
-            target: "holdfast_node::upstream::postgres::changes",
-            upstream, %error,
+        tracing::debug!(upstream, %error,
             "cannot send a test notification"
         );
         return;
@@ -276,7 +268,6 @@ async fn probe(upstream: String, dialer: Arc<Dialer>, subscribers: Vec<Subscribe
     let cause = "a test notification did not arrive, as happens behind a transaction pooler";
     report(&subscribers, Some(cause));
     tracing::warn!(
-        target: "holdfast_node::upstream::postgres::changes",
         upstream,
         "a test notification did not arrive, so changes are noticed only after the ttl: LISTEN does not work \
          through a transaction pooler such as PgBouncer; set `listen_url` to the primary, or use session pooling"

@@ -68,10 +68,7 @@ impl Dialer {
         let cancelled =
             tokio::time::timeout(self.connect_timeout, self.connector.cancel(running)).await;
         if !matches!(cancelled, Ok(Ok(()))) {
-            tracing::debug!(
-                target: "holdfast_node::upstream::postgres::connection",
-                "cannot cancel an abandoned query"
-            );
+            tracing::debug!("cannot cancel an abandoned query");
         }
     }
 }

@@ -33,14 +33,7 @@ use holdfast_proto::{peer::Validators, v1::FailureClass};
 use http::HeaderMap;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-pub(crate) use self::changes::Listener;
-pub use self::{
-    changes::Subscriber,
-    query::Shape,
-    server::{InvalidServer, Server},
-    statement::{InvalidStatement, Statement},
-    tags::ResultTags,
-};
+pub(crate) use self::changes::{Listener, Subscriber};
 use self::{
     failure::CallError,
     parameters::TextParam,
@@ -49,6 +42,7 @@ use self::{
     sessions::{PooledSession, SessionPool},
     transaction::ReadTransaction,
 };
+pub use self::{query::Shape, server::Server, statement::Statement, tags::ResultTags};
 use super::{
     Bounds, CacheDirectives, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Limits, Parts,
     Source, UpstreamEvent,
@@ -57,6 +51,7 @@ use super::{
     template::{Refused, TextTemplate},
     tls::Tls,
 };
+use crate::SourceChanges;
 
 /// Database connections are scarce, so there is one per this many of `max_concurrent`.
 const CALLS_PER_SESSION: usize = 4;
@@ -171,7 +166,7 @@ impl Postgres {
         let settings = (&spec.server, &spec.query, spec.result, &spec.version_query);
         let tags = spec.result_tags.as_ref();
         let tags = tags.map(|tags| format!("{tags:?}")).unwrap_or_default();
-        // A late call gives up the only slot, but keeps its session.
+        // A late call gives up the only turn, but keeps its session.
         let sessions_min = 1 + usize::from(spec.bounds.late_timeout.is_some());
         Ok(Self {
             name: parts.name.to_owned(),
@@ -254,15 +249,11 @@ impl Postgres {
         let failures = self.failures.fetch_add(1, Ordering::Relaxed) + 1;
         let upstream = &self.name;
         if failures.is_power_of_two() {
-            tracing::warn!(
-                target: "holdfast_node::upstream::postgres",
-                upstream, failures, %why,
+            tracing::warn!(upstream, failures, %why,
                 "database query failed"
             );
         } else {
-            tracing::debug!(
-                target: "holdfast_node::upstream::postgres",
-                upstream, failures, %why,
+            tracing::debug!(upstream, failures, %why,
                 "database query failed"
             );
         }
@@ -311,6 +302,12 @@ impl BatchSource for Postgres {
         })
     }
 
+    fn changes(&self) -> &dyn SourceChanges {
+        self
+    }
+}
+
+impl SourceChanges for Postgres {
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         let listener = Listener::new(vec![self.subscriber.clone()?]);
         Some(listener.events().map(|(_, event)| event).boxed())
@@ -320,16 +317,16 @@ impl BatchSource for Postgres {
         self.subscriber.as_ref()
     }
 
+    fn notification_problem(&self) -> Option<String> {
+        self.subscriber.as_ref()?.problem()
+    }
+
     fn lagging_calls(&self) -> u64 {
         self.lagging_calls.load(Ordering::SeqCst)
     }
 
     fn standby_misses(&self) -> Option<u64> {
         Some(self.query.standby_misses.load(Ordering::SeqCst))
-    }
-
-    fn notification_problem(&self) -> Option<String> {
-        self.subscriber.as_ref()?.problem()
     }
 }
 
@@ -387,4 +384,9 @@ fn filter_changed<'w>(
         }
     }
     changed
+}
+
+/// Quotes an SQL identifier.
+pub(super) fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }

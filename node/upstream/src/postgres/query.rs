@@ -21,7 +21,7 @@ use super::{
     tags::ResultTags,
     transaction::{ReadTransaction, ServerRole},
 };
-use crate::{Batch, FetchFailed, Value};
+use crate::{Batch, FetchFailed, Value, postgres::quoted};
 
 /// The column of a batch query that identifies each row's key.
 const KEY: &str = "key";
@@ -391,11 +391,6 @@ impl Query {
              GROUP BY holdfast_wanted.place"
         )
     }
-}
-
-/// Quotes an SQL identifier.
-pub(super) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Returns SQL expressions for the type OID and the text of a column of any type.

@@ -118,9 +118,7 @@ impl SessionPool {
         // The task ends with its client. It has no span, because it outlives the call that opened it.
         let driver = tokio::spawn(async move {
             if let Err(error) = connection.await {
-                tracing::debug!(
-                    target: "holdfast_node::upstream::postgres::sessions",
-                    error = %Redacted(&error),
+                tracing::debug!(error = %Redacted(&error),
                     "a connection ended"
                 );
             }

@@ -5,7 +5,7 @@
 
 use holdfast_proto::limits::TAGS_MAX;
 
-use super::{failure::CallError, query::quoted};
+use super::{failure::CallError, quoted};
 use crate::{Content, Fetched, Value};
 
 /// The types that the column may have, alone or as an array.

@@ -189,9 +189,7 @@ impl Server {
         let replies = retiring_connection(self.dialer.fetch_timeout, replies, retire).await;
         let replies = replies.map_err(|error| {
             let upstream = self.dialer.upstream.as_str();
-            tracing::debug!(
-                target: "holdfast_node::upstream::redis::connection",
-                upstream, kind = ?error.kind(),
+            tracing::debug!(upstream, kind = ?error.kind(),
                 "the connection ended"
             );
             FailureClass::Incomplete
@@ -241,11 +239,7 @@ impl Dialer {
             .is_none_or(|&at| now >= at + WARN_INTERVAL)
         {
             warned_at.insert(what, now);
-            tracing::warn!(
-                target: "holdfast_node::upstream::redis::connection",
-                upstream = self.upstream,
-                "{what}"
-            );
+            tracing::warn!(upstream = self.upstream, "{what}");
         }
     }
 
@@ -256,9 +250,7 @@ impl Dialer {
             .map_err(|error| {
                 match error {
                     ConnectError::Refused(why) => self.warn_throttled(why),
-                    _ => tracing::debug!(
-                        target: "holdfast_node::upstream::redis::connection",
-                        upstream = self.upstream, %error,
+                    _ => tracing::debug!(upstream = self.upstream, %error,
                         "cannot connect"
                     ),
                 }

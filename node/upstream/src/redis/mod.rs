@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use redis::{Pipeline, ServerError, Value as Reply};
 use tokio_rustls::TlsConnector;
 
-pub use self::connection::{Address, InvalidAddress};
+pub use self::connection::Address;
 use self::connection::{Dialer, Server};
 use super::{
     Bounds, CacheDirectives, Content, FetchFailed, Fetched, InvalidUpstream, Kind, Parts, Source,

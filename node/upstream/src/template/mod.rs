@@ -167,7 +167,7 @@ impl UrlTemplate {
     }
 
     /// Returns the highest capture number used, or 0.
-    pub fn captures_max(&self) -> usize {
+    pub(crate) fn captures_max(&self) -> usize {
         captures_max(self.path.iter().chain(&self.query))
     }
 
@@ -240,7 +240,7 @@ impl UrlTemplate {
 
 impl TextTemplate {
     /// Returns the template `{key}`.
-    pub fn whole_key() -> Self {
+    pub(crate) fn whole_key() -> Self {
         Self(vec![Part::Value {
             source: ValueSource::Key,
             keeps_slashes: false,
@@ -306,7 +306,7 @@ impl TextTemplate {
     }
 
     /// Like [`Self::fill`], but allows any bytes, for length-prefixed protocols.
-    pub fn fill_bytes(
+    pub(crate) fn fill_bytes(
         &self,
         key: &[u8],
         captures: &[&[u8]],

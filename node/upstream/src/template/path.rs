@@ -61,7 +61,7 @@ impl PathTemplate {
     }
 
     /// Returns the highest capture number used, or 0.
-    pub fn captures_max(&self) -> usize {
+    pub(crate) fn captures_max(&self) -> usize {
         captures_max(self.below.iter())
     }
 

@@ -10,9 +10,9 @@ const SCHEME: &str = "http://";
 /// The address of a forward proxy and the credentials for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyUrl {
-    pub host: Host,
-    pub port: u16,
-    pub user: Option<String>,
+    pub(crate) host: Host,
+    pub(crate) port: u16,
+    pub(crate) user: Option<String>,
     /// The name of the secret that holds the password.
     pub password_secret: Option<String>,
 }

@@ -3,14 +3,12 @@
 use std::{fs, iter, net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use holdfast_node::{
-    Node, StartError,
-    cache::Cache,
-    config::{Config, Overrides},
-    request::{Call, Operations},
-    upstream::{Embedded, Source, Spec},
-};
+use holdfast_cache::Cache;
+use holdfast_config::{Config, Overrides};
+use holdfast_node::{Node, StartError};
 use holdfast_raft::{Clock, Replicas};
+use holdfast_request::{Call, Operations};
+use holdfast_upstream::{Embedded, Source, Spec};
 
 use super::{Machine, PEER_PORT};
 

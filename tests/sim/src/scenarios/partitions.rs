@@ -3,7 +3,7 @@
 use std::{cell::RefCell, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
-use holdfast_node::error::Code;
+use holdfast_error::Code;
 use holdfast_proto::{
     reason,
     v1::{Consistency, GetRequest, GetResponse, OnBehind},

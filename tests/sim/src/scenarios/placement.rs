@@ -4,7 +4,7 @@ use std::{cell::Cell, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use futures::{TryStreamExt as _, future::try_join_all};
-use holdfast_node::error::Code;
+use holdfast_error::Code;
 use holdfast_proto::{
     SlotRule,
     v1::{Consistency, ScanRequest},

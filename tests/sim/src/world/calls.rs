@@ -2,7 +2,9 @@
 
 use std::{cell::Cell, fmt, rc::Rc, sync::Arc, time::Duration};
 
-use holdfast_node::{cache::Cache, error::Error, request::Call};
+use holdfast_cache::Cache;
+use holdfast_error::Error;
+use holdfast_request::Call;
 use tokio::sync::oneshot;
 
 use super::{Moment, Node, NodeId, World, hosts::Job};

@@ -15,7 +15,7 @@
 use std::{cell::Cell, collections::BTreeSet, future::pending, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
-use holdfast_node::error::Error;
+use holdfast_error::Error;
 use holdfast_proto::v1::{self, Role};
 use holdfast_raft::Replica;
 use tokio::time::sleep;

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::future::LocalBoxFuture;
-use holdfast_node::{config::Config, upstream::Source};
+use holdfast_config::Config;
+use holdfast_upstream::Source;
 
 use super::{NodeId, Plan, World, node_name};
 use crate::machine::Machine;

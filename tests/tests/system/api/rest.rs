@@ -405,7 +405,7 @@ async fn invalid_request_is_rejected_and_stores_nothing() -> anyhow::Result<()> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grants_apply_to_rest_requests() -> anyhow::Result<()> {
     let hash = |token: &str| {
-        let hash = holdfast_node::request::auth::hash_token(token.as_bytes());
+        let hash = holdfast_request::auth::hash_token(token.as_bytes());
         hash.iter()
             .map(|byte| format!("{byte:02x}"))
             .collect::<String>()

@@ -4,7 +4,7 @@
 use std::{os::unix::fs::MetadataExt, path::Path};
 
 use anyhow::ensure;
-use holdfast_node::config::Config;
+use holdfast_config::Config;
 use holdfast_tests::cluster::{Cluster, until};
 
 use super::fill::{fill_quota, noise};

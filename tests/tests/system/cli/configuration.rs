@@ -603,7 +603,7 @@ async fn status_and_version_flag_name_the_same_build() -> anyhow::Result<()> {
 /// A reload parses on a thread with the default stack size, as this test does.
 #[test]
 fn deeply_nested_yaml_is_refused_without_overflowing_the_stack() -> anyhow::Result<()> {
-    use holdfast_node::config::{Config, Overrides};
+    use holdfast_config::{Config, Overrides};
 
     let fixture = Fixture::new()?;
     for depth in [60, 250, 10_000] {

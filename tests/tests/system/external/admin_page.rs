@@ -203,7 +203,7 @@ proxies: {{api: {{listen: '{proxy}', upstream: api, default_ttl: 0s}}}}"
 #[ignore = "needs chromium, Python packages"]
 async fn browser_shows_keys_without_admin_access() -> anyhow::Result<()> {
     let [web, ops] = ["web", "ops"].map(|token| {
-        let hash = holdfast_node::request::auth::hash_token(token.as_bytes());
+        let hash = holdfast_request::auth::hash_token(token.as_bytes());
         hash.iter()
             .map(|byte| format!("{byte:02x}"))
             .collect::<String>()

@@ -3,7 +3,7 @@
 //!
 //! | case | why |
 //! |--|--|
-//! | ac13 | configuration layering: `node/src/config/tests` |
+//! | ac13 | configuration layering: `node/config/src/tests` |
 //! | ab06 | the instants of cacheback's record: `ab09` has the lifetime, `leases` the lease |
 //! | ab13 | reading back what was written: a Set is answered once it is committed |
 //! | ab16 | several caches in one: a key's prefix takes their place |

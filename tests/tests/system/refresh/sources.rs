@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use holdfast_client::State;
-use holdfast_node::config::Config;
+use holdfast_config::Config;
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Answer, Behaviour, Gate, Origin},

@@ -1,15 +1,65 @@
-//! Checks that the top-level modules of a crate depend on each other in one direction: downwards in
-//! the table in its `lib.rs`. Test code and `compat` are exempt. Only `crate::` paths are followed.
+//! Checks that crates and modules depend on each other in one direction. Test code is exempt.
 
 use std::collections::BTreeSet;
 
-use super::source::{Source, assert_none, is_word, sources};
+use super::{
+    imports::{module_dependencies, paths_in},
+    source::{Source, assert_none, crates, is_word, sources},
+};
 
 /// Each crate's sources, and a number of dependencies between its modules below which the scan is broken.
-const LAYERED: [(&str, usize); 3] = [("node/src/", 25), ("raft/src/", 25), ("raft/store/src/", 1)];
+const LAYERED: [(&str, usize); 2] = [("raft/src/", 25), ("raft/store/src/", 1)];
 /// The modules of other crates that a `lib.rs` imports. Cargo keeps them below all of its own.
-const IMPORTED: [&str; 4] = ["runtime", "state", "storage", "upstream"];
+const IMPORTED: [&str; 3] = ["runtime", "state", "storage"];
 
+/// Siblings are compared at the top of a crate, and within each top-level module.
+const DEPTH_MAX: usize = 2;
+/// With fewer dependencies between the siblings in `node`, the scan is broken.
+const SIBLING_DEPENDENCIES_MIN: usize = 500;
+
+#[test]
+fn crates_depend_only_on_those_below_them_in_the_map() {
+    let map = Source::read("docs/dev/architecture.md");
+    let rows = map.text.lines().filter(|line| line.starts_with("| [`"));
+    let order: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
+    let mut members = BTreeSet::from_iter(crates());
+    members.retain(|member| member != "client" && member != "tests");
+    let listed = BTreeSet::from_iter(order.iter().map(|name| name.to_string()));
+    assert_eq!(listed, members, "the map must list every crate");
+
+    let mut violations = Vec::new();
+    for (position, directory) in order.iter().enumerate() {
+        let manifest = Source::read(&format!("{directory}/Cargo.toml"));
+        for above in &order[..position] {
+            let package = format!("holdfast-{}", above.rsplit('/').next().unwrap());
+            violations.extend(manifest.find(|line| line.starts_with(&package)));
+        }
+    }
+    assert_none("a crate depends on one above it", violations);
+}
+
+#[test]
+fn sibling_modules_of_the_node_form_no_cycle() {
+    let sources = sources();
+    let mut edges = BTreeSet::new();
+    for directory in crates().iter().filter(|name| name.starts_with("node")) {
+        for (from, to) in module_dependencies(&format!("{directory}/src/"), &sources) {
+            let first_difference = from.iter().zip(&to).position(|(one, other)| one != other);
+            if let Some(depth) = first_difference.filter(|depth| *depth < DEPTH_MAX) {
+                let name = |path: &[String]| format!("{directory}::{}", path[..=depth].join("::"));
+                edges.insert((name(&from), name(&to)));
+            }
+        }
+    }
+    assert!(edges.len() >= SIBLING_DEPENDENCIES_MIN, "{edges:?}");
+    let cyclic = cyclic_edges(edges).into_iter();
+    assert_none(
+        "modules import each other; move what they share into a module below both",
+        cyclic.map(|(from, to)| format!("  {from} -> {to}")),
+    );
+}
+
+/// The top-level modules of these crates depend only on those below them in the table in `lib.rs`. `compat` is exempt.
 #[test]
 fn modules_depend_only_on_lower_layers() {
     let sources = sources();
@@ -35,7 +85,9 @@ fn modules_depend_only_on_lower_layers() {
                 .non_test_code()
                 .map(|(_, line)| line + "\n")
                 .collect();
-            for to in crate_paths(&code) {
+            let module = path.trim_end_matches("/mod.rs").split('/').map(first_word);
+            for path in paths_in(&code, &Vec::from_iter(module.map(str::to_owned))) {
+                let to = path.first().map_or("", String::as_str);
                 if to == from || to == "compat" {
                     continue;
                 }
@@ -63,29 +115,16 @@ fn modules_depend_only_on_lower_layers() {
     }
 }
 
-/// Returns the first segment of each `crate::` path, expanding `crate::{…}` groups.
-fn crate_paths(code: &str) -> Vec<&str> {
-    let mut segments = Vec::new();
-    for (at, prefix) in code.match_indices("crate::") {
-        let rest = &code[at + prefix.len()..];
-        segments.push(first_word(rest));
-        let mut nesting = 0;
-        for (at, character) in rest.char_indices() {
-            match character {
-                '{' => nesting += 1,
-                '}' => nesting -= 1,
-                _ => {}
-            }
-            if nesting == 0 {
-                break;
-            }
-            if nesting == 1 && matches!(character, '{' | ',') {
-                segments.push(first_word(rest[at + 1..].trim_start()));
-            }
+/// Returns the edges that lie on a cycle, or on a path between two cycles.
+fn cyclic_edges<T: Ord + Clone>(mut edges: BTreeSet<(T, T)>) -> BTreeSet<(T, T)> {
+    loop {
+        let (starts, ends): (BTreeSet<T>, BTreeSet<T>) = edges.iter().cloned().unzip();
+        let count = edges.len();
+        edges.retain(|(from, to)| ends.contains(from) && starts.contains(to));
+        if edges.len() == count {
+            return edges;
         }
     }
-    segments.retain(|segment| !segment.is_empty());
-    segments
 }
 
 fn first_word(text: &str) -> &str {
@@ -93,7 +132,12 @@ fn first_word(text: &str) -> &str {
 }
 
 #[test]
-fn crate_paths_expands_groups() {
-    let code = "use crate::{\n    a::{x, y},\n    b,\n};\nfn f() { crate::c::g(d, e) }";
-    assert_eq!(crate_paths(code), ["a", "b", "c"]);
+fn only_edges_of_a_cycle_are_reported() {
+    let chain = BTreeSet::from([(1, 2), (2, 3), (3, 4), (4, 5)]);
+    assert!(cyclic_edges(chain.clone()).is_empty());
+    let looped = &chain | &BTreeSet::from([(4, 2)]);
+    assert_eq!(
+        cyclic_edges(looped),
+        BTreeSet::from([(2, 3), (3, 4), (4, 2)])
+    );
 }

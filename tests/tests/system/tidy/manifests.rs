@@ -7,6 +7,10 @@ use super::source::{Source, assert_none, crates, has_word};
 #[test]
 fn crates_have_no_banned_dependencies() {
     let banned = [
+        // The front ends know nothing of each other. The map of crates forbids the other direction.
+        ("node/api", "holdfast-proxy"),
+        ("node/api", "holdfast-redis"),
+        ("node/redis", "holdfast-proxy"),
         ("proto", "tokio"),
         ("raft", "serde"),
         ("raft", "serde_json"),

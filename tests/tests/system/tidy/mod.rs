@@ -2,9 +2,12 @@
 //! naming and leftovers. These tests start no node.
 
 mod golden;
+mod imports;
 mod layers;
 mod manifests;
 mod source;
+
+use std::{env, process::Command};
 
 use source::{Source, Violation, assert_none, has_word, sources, texts};
 
@@ -101,7 +104,7 @@ fn node_reads_entries_only_through_view() {
         "the node must read entries through `View`",
         sources()
             .iter()
-            .filter(|source| source.is_in(&["node/src/"]) && !source.is_test())
+            .filter(|source| source.is_in(&["node/"]) && !source.is_test())
             .flat_map(|source| source.find_outside_tests(is_banned)),
     );
 }
@@ -118,13 +121,10 @@ fn nested_crates_log_under_their_parents_target() {
         "info_span!(",
     ];
     let lacks_target = |source: &&Source| {
-        let target = if source.is_in(&["raft/runtime/", "raft/store/"]) {
-            "target:\"holdfast_raft::"
-        } else if source.is_in(&["node/upstream/"]) && !source.is_test() {
-            "target:\"holdfast_node::upstream"
-        } else {
+        if !source.is_in(&["raft/runtime/", "raft/store/"]) {
             return false;
-        };
+        }
+        let target = "target:\"holdfast_raft::";
         let code: String = source.text.split_whitespace().collect();
         let mut calls = CALLS.into_iter().flat_map(|call| code.split(call).skip(1));
         calls.any(|arguments| !arguments.starts_with(target))
@@ -259,19 +259,33 @@ fn every_promise_is_the_name_of_a_test() {
 }
 
 #[test]
+fn every_line_of_the_core_list_selects_a_test() {
+    let selects_none = |line: &str| {
+        let mut list = Command::new(env::current_exe().unwrap());
+        let listed = list.args(["--list", line]).output().unwrap().stdout;
+        !String::from_utf8(listed).unwrap().contains(": test")
+    };
+    assert_none(
+        "a line selects no system test",
+        Source::read("tests/core.txt")
+            .find(|line| !line.is_empty() && !line.starts_with('#') && selects_none(line)),
+    );
+}
+
+#[test]
 fn the_default_configuration_is_the_one_that_is_deployed() {
     let deployed = Source::read("deploy/holdfastd.yaml");
     let with_default_directory = deployed
         .text
         .replace("data_dir: /var/lib/holdfast", "data_dir: ./holdfast-data");
     assert!(
-        with_default_directory == holdfast_node::config::DEFAULT_YAML,
+        with_default_directory == holdfast_config::DEFAULT_YAML,
         "`holdfastd default-config` differs from deploy/holdfastd.yaml in more than the data directory"
     );
-    let loaded = holdfast_node::config::Config::load(
+    let loaded = holdfast_config::Config::load(
         Some(&source::root().join(&deployed.path)),
         std::iter::empty(),
-        &holdfast_node::config::Overrides::default(),
+        &holdfast_config::Overrides::default(),
     );
     assert!(
         loaded.is_ok(),

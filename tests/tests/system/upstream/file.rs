@@ -11,13 +11,13 @@ use std::{
 use anyhow::{Context, ensure};
 use futures::StreamExt as _;
 use holdfast_client::State;
-use holdfast_node::upstream::{
-    Bounds, Content, FetchFailed, FetchParams, Fetched, Kind as _, Limits, Parts, Shared, Source,
-    UpstreamEvent, file::FileSpec, template::PathTemplate,
-};
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::Clock;
 use holdfast_tests::cluster::{Cluster, PATIENCE};
+use holdfast_upstream::{
+    Bounds, Content, FetchFailed, FetchParams, Fetched, Kind as _, Limits, Parts, Shared, Source,
+    UpstreamEvent, file::FileSpec, template::PathTemplate,
+};
 use http::HeaderMap;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use tracing::info;
@@ -201,12 +201,16 @@ async fn file_changes_notify_the_requesting_keys() -> anyhow::Result<()> {
         fs::write(path(name), "old")?;
     }
     let files = files(directory.path(), "{1:path}");
-    let mut changes = files.events().context("changes")?.filter_map(|event| {
-        std::future::ready(match event {
-            UpstreamEvent::Changed(key) => Some(key),
-            _ => None,
-        })
-    });
+    let mut changes = files
+        .changes()
+        .events()
+        .context("changes")?
+        .filter_map(|event| {
+            std::future::ready(match event {
+                UpstreamEvent::Changed(key) => Some(key),
+                _ => None,
+            })
+        });
     let mut next = async || {
         let next = tokio::time::timeout(PATIENCE, changes.next()).await;
         anyhow::Ok(

@@ -1,13 +1,13 @@
 //! `http` upstream requests beyond a plain GET: other methods, request bodies, nested value
 //! extraction and Unix sockets.
 
-use holdfast_node::upstream::{
+use holdfast_proto::{Key, v1::FailureClass};
+use holdfast_tests::origin::{Answer, Behaviour, Origin};
+use holdfast_upstream::{
     FetchParams, Source as _,
     http::{HttpSpec, Verb},
     template::{BodyTemplate, UrlTemplate},
 };
-use holdfast_proto::{Key, v1::FailureClass};
-use holdfast_tests::origin::{Answer, Behaviour, Origin};
 use http::{HeaderMap, Method};
 use tokio::{
     io::copy_bidirectional,

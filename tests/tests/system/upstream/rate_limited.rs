@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, ensure};
 use futures::future::join_all;
 use holdfast_client::{BreakerState, Consistency};
-use holdfast_node::config::Config;
+use holdfast_config::Config;
 use holdfast_tests::{
     cluster::Cluster,
     origin::{Answer, Behaviour, Origin},

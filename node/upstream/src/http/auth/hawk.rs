@@ -23,33 +23,20 @@ use http::{
 };
 use url::Url;
 
-use super::secret;
 use crate::{
     Parts, body,
-    http::{InvalidHttp, freshness::directives, request::OriginRequest},
+    http::{
+        InvalidHttp,
+        freshness::directives,
+        headers::secret,
+        request::OriginRequest,
+        spec::auth::{Hawk, ResponseSigning},
+    },
 };
 
 const SERVER_AUTHORIZATION: HeaderName = HeaderName::from_static("server-authorization");
 /// A smaller change in clock offset does not justify signing the request again.
 const OFF_BY_MS_MIN: i64 = 1_000;
-
-/// The configuration of Hawk authentication.
-#[derive(Debug, Clone)]
-pub struct Hawk {
-    pub id: String,
-    /// The name of a secret.
-    pub key: String,
-    pub algorithm: DigestAlgorithm,
-    pub answers: ResponseSigning,
-}
-
-/// Whether responses must be signed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResponseSigning {
-    /// Accepts unsigned responses, but verifies a signature if there is one.
-    Any,
-    Signed,
-}
 
 pub(in crate::http) struct Signer {
     credentials: Credentials,

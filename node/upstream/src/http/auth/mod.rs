@@ -3,8 +3,8 @@
 //! Credentials go only to the configured origin. If it rejects them, they are renewed at most once
 //! per request.
 
-pub mod hawk;
-pub mod oauth2;
+pub(crate) mod hawk;
+pub(crate) mod oauth2;
 
 mod aws;
 mod exchange;
@@ -22,32 +22,18 @@ use http::{
 
 #[cfg(any(test, fuzzing))]
 pub use self::aws::fuzz::aws_request;
+pub(crate) use self::exchange::TokenExchange;
+pub use self::exchange::TokenTransport;
 use self::{
     aws::AwsSigner,
-    hawk::{Hawk, SignedBody, SignedRequest, Signer},
-    oauth2::{OAuth2, TokenSource},
+    hawk::{SignedBody, SignedRequest, Signer},
+    oauth2::TokenSource,
     token::Token,
-};
-pub use self::{
-    aws::{AwsAuth, AwsKeys},
-    exchange::{TokenExchange, TokenTransport},
-    sts::WebIdentity,
 };
 use super::{
     HttpSpec, InvalidHttp, client::Client, dial::Dialer, proxy::Proxy, request::OriginRequest,
 };
-use crate::{
-    FetchFailed, Parts,
-    secret::{Secret, Secrets},
-};
-
-/// The authentication settings of an HTTP upstream.
-#[derive(Debug, Clone)]
-pub enum AuthSpec {
-    OAuth2(OAuth2),
-    Hawk(Hawk),
-    Aws(AwsAuth),
-}
+use crate::{FetchFailed, Parts, http::spec::auth::AuthSpec};
 
 #[derive(Debug)]
 pub(super) enum Auth {
@@ -160,9 +146,4 @@ fn issuer_client(spec: &HttpSpec, parts: Parts<'_>) -> Result<Client, InvalidHtt
     let dialer = Dialer::new(tls, spec.bounds.connect_timeout, parts.shared.clock.clone());
     let dialer = dialer.with_proxy(Proxy::of(spec, parts.secrets)?);
     Ok(Client::new(parts.name, dialer, 1, parts.shared))
-}
-
-pub(super) fn secret<'s>(name: &str, secrets: &'s Secrets) -> Result<&'s Secret, InvalidHttp> {
-    let found = secrets.get(name);
-    found.ok_or_else(|| InvalidHttp::NoSuchSecret(name.to_owned()))
 }

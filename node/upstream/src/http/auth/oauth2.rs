@@ -19,14 +19,11 @@ use http::{
 };
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use url::{
-    Url,
-    form_urlencoded::{Serializer, byte_serialize},
-};
+use url::form_urlencoded::{Serializer, byte_serialize};
 
 use super::{
     exchange::{TokenExchange, TokenPeers},
-    issuer_client, secret,
+    issuer_client,
     token::{Token, TokenKey},
     token_response::{self, Grant},
 };
@@ -35,10 +32,12 @@ use crate::{
     http::{
         HttpSpec, InvalidHttp,
         client::{Client, OpenResponse},
-        failure, headers,
+        failure,
+        headers::{self, secret},
         redirect::AddressPolicy,
         request::OriginRequest,
         response,
+        spec::auth::{OAuth2, SecretIn},
     },
 };
 
@@ -52,30 +51,6 @@ const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const ANSWER_BYTES_MAX: u64 = 64 << 10;
-
-/// The configuration of OAuth 2 authentication.
-#[derive(Debug, Clone)]
-pub struct OAuth2 {
-    pub token_url: Url,
-    pub client_id: String,
-    /// The name of a secret. Empty if the client certificate alone authenticates (RFC 8705 §2).
-    pub client_secret: String,
-    pub secret_in: SecretIn,
-    pub scope: Option<String>,
-    pub audience: Option<String>,
-    /// The `resource` parameters of token requests (RFC 8707).
-    pub resources: Vec<String>,
-    /// Whether the nodes of a cluster use one token, instead of one each.
-    pub is_shared: bool,
-}
-
-/// Where the token request carries the client credentials (RFC 6749 §2.3.1).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SecretIn {
-    /// HTTP Basic authentication, which every issuer should support.
-    Header,
-    Body,
-}
 
 pub(in crate::http) struct TokenSource {
     /// The upstream's name.
@@ -330,7 +305,6 @@ impl TokenSource {
                 let mut cached = self.cached.lock();
                 cached.cause = format!("token issuer: {}", causes.of(&failed));
                 tracing::warn!(
-                    target: "holdfast_node::upstream::http::auth::oauth2",
                     upstream = self.name,
                     cause = cached.cause,
                     "cannot get a token from the issuer"

@@ -6,7 +6,6 @@
 use std::{
     fs::File,
     io::{self, Read as _},
-    path::PathBuf,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -16,28 +15,20 @@ use holdfast_runtime::{clock::Clock, task};
 use http::{HeaderValue, Method, header::CONTENT_TYPE};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use url::{Url, form_urlencoded::Serializer};
+use url::form_urlencoded::Serializer;
 
 use super::{issuer_client, oauth2::refusal};
 use crate::{
     FetchFailed, Parts, cause,
     http::{
         HttpSpec, InvalidHttp, client::Client, failure, headers, redirect::AddressPolicy,
-        request::OriginRequest,
+        request::OriginRequest, spec::auth::WebIdentity,
     },
 };
 
 /// Limits the token file and the response.
 const BYTES_MAX: u64 = 64 << 10;
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WebIdentity {
-    pub role_arn: String,
-    /// Read for each renewal, because its issuer rotates it.
-    pub token_file: PathBuf,
-    pub sts_url: Url,
-}
 
 #[derive(Debug)]
 pub(super) struct AssumedRole {
@@ -116,7 +107,6 @@ impl AssumedRole {
             Err(failed) => {
                 let cause = causes.of(&failed);
                 tracing::warn!(
-                    target: "holdfast_node::upstream::http::auth::sts",
                     role = self.identity.role_arn,
                     cause,
                     "cannot assume an AWS role"

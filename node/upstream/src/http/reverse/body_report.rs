@@ -34,7 +34,7 @@ pub fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
 
 impl Http {
     /// Returns whether `fail_if` needs each whole body.
-    pub fn checks_bodies(&self) -> bool {
+    pub(crate) fn checks_bodies(&self) -> bool {
         self.spec.fail_if.is_some()
     }
 

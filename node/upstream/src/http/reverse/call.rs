@@ -20,7 +20,7 @@ use crate::{
         EndpointRegion, Http,
         auth::Auth,
         client::{Client, OpenResponse},
-        freshness::{self, ExchangeTimes},
+        freshness::{self, ResponseTimes},
         redirect::AddressPolicy,
         request::OriginRequest,
         response, should_fail_over,
@@ -68,7 +68,7 @@ pub struct OriginResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: OriginBody,
-    pub times: ExchangeTimes,
+    pub times: ResponseTimes,
     /// Identifies the endpoint and settings that the response's validators are valid for.
     pub source: u64,
     /// It is a 304 for the validators of [`CallKind::Fetch`].
@@ -193,7 +193,7 @@ impl Http {
         let requested_ms = self.clock.wall_ms();
         let known = match call.kind {
             CallKind::Fetch(Some((stored, from))) if from == source => {
-                let now = ExchangeTimes {
+                let now = ResponseTimes {
                     requested_ms,
                     received_ms: requested_ms,
                 };
@@ -211,7 +211,7 @@ impl Http {
             let exchange = Box::pin(exchange).await?;
             (exchange.answered, exchange.is_conditional)
         };
-        let times = ExchangeTimes {
+        let times = ResponseTimes {
             requested_ms,
             received_ms: self.clock.wall_ms(),
         };

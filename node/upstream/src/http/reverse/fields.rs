@@ -3,14 +3,10 @@
 use std::borrow::Cow;
 
 use holdfast_proto::limits::TAG_BYTES_MAX;
-use http::header::{self, AsHeaderName, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use smallvec::SmallVec;
 
-/// Returns the members of a comma-separated field, over all its lines.
-pub fn members(headers: &HeaderMap, name: impl AsHeaderName) -> impl Iterator<Item = &[u8]> {
-    let lines = headers.get_all(name).into_iter();
-    lines.flat_map(|line| members_of(line.as_bytes()))
-}
+use crate::http::headers::{members, members_of};
 
 /// Returns the tags that `Surrogate-Key` and `Cache-Tag` list.
 pub fn tags(headers: &HeaderMap) -> Vec<String> {
@@ -158,11 +154,6 @@ pub(super) fn coding<'a>(mut lines: impl Iterator<Item = &'a [u8]>) -> &'static 
     } else {
         "identity"
     }
-}
-
-fn members_of(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let members = line.split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
-    members.filter(|member| !member.is_empty())
 }
 
 /// `Alt-Svc` counts too, because it describes the origin's ports.

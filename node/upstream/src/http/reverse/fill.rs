@@ -13,7 +13,7 @@ use super::{
 use crate::{
     CacheDirectives, Content, Fetched, Value,
     directives::millis,
-    http::freshness::{self, ExchangeTimes},
+    http::freshness::{self, ResponseTimes},
 };
 
 /// Stands for the validators of an encrypted response, which its entry must not reveal.
@@ -34,7 +34,7 @@ pub struct Fill<'a> {
     pub key: &'a [u8],
     pub request: &'a ProxyRequest,
     pub rules: StoreRules<'a>,
-    pub times: ExchangeTimes,
+    pub times: ResponseTimes,
     /// See [`OriginResponse::source`].
     pub source: u64,
     /// The stored value, if it has the same body. That body keeps its bytes when it is encrypted.

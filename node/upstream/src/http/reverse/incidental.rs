@@ -47,7 +47,7 @@ pub fn is_incidental(name: &str, value: &[u8]) -> bool {
 
 /// Returns whether a header is only about one call, so that a refresh must not repeat it.
 #[rustfmt::skip]
-pub fn describes_call(name: &str) -> bool {
+pub(crate) fn describes_call(name: &str) -> bool {
     matches!(
         name,
         // Tracing

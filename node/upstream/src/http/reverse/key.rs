@@ -85,7 +85,7 @@ pub fn of_target(proxy: &str, target: &str) -> Key {
 }
 
 /// Returns the key of a variant that all callers share, for a GET with this selection.
-pub fn of_variant(url: &Key, selection: &[u8]) -> Key {
+pub(crate) fn of_variant(url: &Key, selection: &[u8]) -> Key {
     let digest = DIGESTS.with_borrow_mut(|digests| {
         let slot = &mut digests[xxh3_64(selection) as usize % KEPT_DIGESTS];
         if let Some((kept, digest)) = slot

@@ -17,7 +17,10 @@ use super::{
     CallerCredentials, fields, incidental, key,
     variants::{VariedHeaders, list_values},
 };
-use crate::http::freshness::{self, ExchangeTimes};
+use crate::http::{
+    freshness::{self, ResponseTimes},
+    headers,
+};
 
 /// The content type of a stored response. Another format needs another type.
 pub const RESPONSE_TYPE: &str = "application/vnd.holdfast.response";
@@ -440,7 +443,7 @@ impl StoredResponse {
     }
 
     /// Returns whether the origin has stated that the response stays fresh for a while.
-    pub fn states_lifetime(&self, times: ExchangeTimes) -> bool {
+    pub fn states_lifetime(&self, times: ResponseTimes) -> bool {
         freshness::parse(&self.headers, times).lifetime > Some(Duration::ZERO)
     }
 
@@ -478,7 +481,7 @@ impl StoredResponse {
 
     /// Returns whether `Vary` names a request header.
     pub fn varies_by(&self, name: &HeaderName) -> bool {
-        let mut varied = fields::members(&self.headers, header::VARY);
+        let mut varied = headers::members(&self.headers, header::VARY);
         varied.any(|member| member.eq_ignore_ascii_case(name.as_ref()))
     }
 }

@@ -26,10 +26,11 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, header::HOST};
 use url::Url;
 
+pub(crate) use self::body_report::BodyReport;
 pub(super) use self::credentials::ConfiguredCredentials;
 pub use self::{
     body_links::may_be_text,
-    body_report::{BodyReport, decode_small},
+    body_report::decode_small,
     call::{CallKind, OriginCall, OriginResponse},
     caller::CallerCredentials,
     credentials::{identifies_caller, split_query},
@@ -48,7 +49,8 @@ pub use self::{
 };
 use super::{Http, refused, request::OriginRequest};
 pub use super::{
-    tunnel::{ByteStream, Tunnel, TunnelPeer},
+    socket::ByteStream,
+    tunnel::{Tunnel, TunnelPeer},
     upload::{CallerState, Upload},
 };
 pub use crate::bodies::BodyPermit;

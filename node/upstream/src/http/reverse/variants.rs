@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::{EncodedResponse, fields, message::StoredRequest};
+use crate::http::headers;
 
 const USUAL_SELECTION_BYTES: usize = 128;
 const KNOWN_VARIES_MAX: usize = 16;
@@ -46,7 +47,7 @@ impl KnownVaries {
 impl VariedHeaders {
     /// A coded body varies even if the origin does not say so.
     pub(super) fn of(response: &HeaderMap) -> Self {
-        let listed = fields::members(response, header::VARY).flat_map(HeaderName::from_bytes);
+        let listed = headers::members(response, header::VARY).flat_map(HeaderName::from_bytes);
         let is_coded = response.contains_key(header::CONTENT_ENCODING);
         let names = listed.chain(is_coded.then_some(header::ACCEPT_ENCODING));
         let mut names: Vec<_> = names.collect();

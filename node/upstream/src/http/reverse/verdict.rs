@@ -8,7 +8,10 @@ use http::{
 };
 
 use super::{BodyReport, fields};
-use crate::http::freshness::{self, ExchangeTimes};
+use crate::http::{
+    freshness::{self, ResponseTimes},
+    headers,
+};
 
 /// The caching decision for an origin response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +102,7 @@ impl Restriction {
         let matches_nothing = |name: &[u8]| name == b"*" || HeaderName::from_bytes(name).is_err();
         if headers.contains_key(header::SET_COOKIE) {
             Some(Self::Cookie)
-        } else if is_private || fields::members(headers, header::VARY).any(matches_nothing) {
+        } else if is_private || headers::members(headers, header::VARY).any(matches_nothing) {
             Some(Self::Private)
         } else {
             (honours_origin && has_no_store).then_some(Self::NoStore)
@@ -109,7 +112,7 @@ impl Restriction {
 
 impl Previous {
     /// Returns whether it is a response that is no error, and may still be served.
-    pub fn is_good(self) -> bool {
+    pub(crate) fn is_good(self) -> bool {
         matches!(self, Self::Redirect | Self::Success)
     }
 }
@@ -144,7 +147,7 @@ impl StoreRules<'_> {
         &self,
         status: StatusCode,
         headers: &HeaderMap,
-        times: ExchangeTimes,
+        times: ResponseTimes,
     ) -> Verdict {
         let status = judged_status(status, headers);
         // Without the challenge, git would never send the request whose response is stored.
@@ -229,7 +232,7 @@ impl StoreRules<'_> {
             200 | 203 | 204 | 300 | 301 | 308 => true,
             302 | 307 => has_lifetime || !self.honours_origin,
             _ => {
-                let mut directives = fields::members(headers, header::CACHE_CONTROL);
+                let mut directives = headers::members(headers, header::CACHE_CONTROL);
                 has_lifetime && !directives.any(|it| it.eq_ignore_ascii_case(b"must-understand"))
             }
         }
@@ -269,7 +272,7 @@ mod tests {
     fn verdict(rules: StoreRules<'_>, status: u16, field: &str) -> Verdict {
         let field = field.split_once(": ");
         let field = field.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        let times = ExchangeTimes {
+        let times = ResponseTimes {
             requested_ms: 0,
             received_ms: 0,
         };

@@ -17,7 +17,7 @@ use rustls::{
 };
 
 use super::*;
-use crate::{Bounds, Limits, Shared, Value, secret::Secret, template::TextTemplate};
+use crate::{Bounds, Limits, Shared, Value, secret::Secret, template::TextTemplate, tls::Tls};
 
 /// Signed by itself for `localhost` and 127.0.0.1, 2020 to 2120. Of no use but here.
 const CERTIFICATE: &[u8] = include_bytes!("../../testdata/localhost.cert.der");

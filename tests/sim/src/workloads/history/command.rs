@@ -1,15 +1,13 @@
 //! Writes: builds their requests, and translates the responses into what they imply for each key.
 
 use bytes::Bytes;
-use holdfast_node::{
-    cache::{Acknowledged, Cache},
-    error::Error,
-    request::Call,
-};
+use holdfast_cache::{Acknowledged, Cache};
+use holdfast_error::Error;
 use holdfast_proto::{
     Revision, Token, reason,
     v1::{self, txn_compare, txn_op::Op},
 };
+use holdfast_request::Call;
 
 use super::{
     query::{found, get_op},

@@ -1,11 +1,13 @@
 //! Reads: builds their requests, and gives the responses of all methods one form.
 
 use bytes::Bytes;
-use holdfast_node::{cache::Cache, error::Error, request::Call};
+use holdfast_cache::Cache;
+use holdfast_error::Error;
 use holdfast_proto::{
     Token,
     v1::{self, Consistency, OnBehind, batch_get_result::Result as KeyResult, txn_op::Op},
 };
+use holdfast_request::Call;
 
 use super::record::{Found, Isolation, Level};
 

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_node::{cache::Cache, error::Error, request::Call};
+use holdfast_cache::Cache;
+use holdfast_error::Error;
 use holdfast_proto::{Token, reason, v1};
+use holdfast_request::Call;
 
 use super::Span;
 use crate::world::World;

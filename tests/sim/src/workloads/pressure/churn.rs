@@ -4,7 +4,7 @@
 use std::{cell::RefCell, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use holdfast_node::error::Error;
+use holdfast_error::Error;
 use holdfast_proto::{
     limits::DEADLINE_DEFAULT,
     v1::{self, Consistency, LeaseState, State},

@@ -9,11 +9,11 @@ use futures::{
     future::BoxFuture,
     stream::BoxStream,
 };
-use holdfast_node::upstream::{
-    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, UpstreamEvent,
-    Value,
-};
 use holdfast_proto::{Key, v1::FailureClass};
+use holdfast_upstream::{
+    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, SourceChanges,
+    UpstreamEvent, Value,
+};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
@@ -156,6 +156,12 @@ impl Source for Origin {
         })
     }
 
+    fn changes(&self) -> &dyn SourceChanges {
+        self
+    }
+}
+
+impl SourceChanges for Origin {
     fn events(&self) -> Option<BoxStream<'static, UpstreamEvent>> {
         let (listener, changes) = unbounded();
         self.state.lock().listeners.as_mut()?.push(listener);

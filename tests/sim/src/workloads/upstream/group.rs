@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_node::error::Error;
+use holdfast_error::Error;
 use holdfast_proto::{Token, reason, v1};
 use holdfast_raft::Replica;
 use tokio::time::timeout;

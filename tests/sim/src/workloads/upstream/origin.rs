@@ -5,10 +5,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use holdfast_node::upstream::{
+use holdfast_proto::{peer::Validators, v1::FailureClass};
+use holdfast_upstream::{
     CacheDirectives, Content, FetchFailed, FetchParams, Fetched, Source, Value,
 };
-use holdfast_proto::{peer::Validators, v1::FailureClass};
 use parking_lot::Mutex;
 
 use super::history::{Fetch, Response, Role};

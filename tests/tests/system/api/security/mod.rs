@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
 use holdfast_client::{Builder, Client, Code, Error, Follow, Scope, Subject, Tls};
-use holdfast_node::config::{Config, Overrides};
+use holdfast_config::{Config, Overrides};
 use holdfast_proto::{
     limits::DEADLINE_DEFAULT,
     v1::{GetRequest, cache_service_client::CacheServiceClient},
@@ -104,7 +104,7 @@ secrets: {{ops: {{file: {at}/ops}}}}
 
 /// As `sha256sum` prints it.
 pub(crate) fn hash(token: &str) -> String {
-    let hash = holdfast_node::request::auth::hash_token(token.as_bytes());
+    let hash = holdfast_request::auth::hash_token(token.as_bytes());
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

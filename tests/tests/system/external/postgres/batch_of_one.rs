@@ -1,6 +1,6 @@
 //! Queries of both forms under `batch_size: 1`.
 
-use holdfast_node::upstream::FetchFailed;
+use holdfast_upstream::FetchFailed;
 
 use super::{Database, text};
 

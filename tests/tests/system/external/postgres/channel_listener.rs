@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, ensure};
 use holdfast_client::{Client, State};
-use holdfast_node::config::Config;
+use holdfast_config::Config;
 use holdfast_tests::cluster::{Cluster, until};
 
 use super::{

@@ -15,16 +15,16 @@ use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::{Context, ensure};
 use futures::{StreamExt, future::join_all};
-use holdfast_node::{
-    config::Config,
-    upstream::{Content, FetchFailed, FetchParams, Fetched, Parts, Shared, Source, UpstreamEvent},
-};
+use holdfast_config::Config;
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::Clock;
 use holdfast_tests::{
     certificates::Authority,
     cluster::{Cluster, until},
     servers::Postgres,
+};
+use holdfast_upstream::{
+    Content, FetchFailed, FetchParams, Fetched, Parts, Shared, Source, UpstreamEvent,
 };
 use http::HeaderMap;
 use tempfile::TempDir;
@@ -406,6 +406,7 @@ async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
     let mut database = Database::with("").await?;
     let source = database.source("query: \"SELECT 1\", listen: \"Users changed\"", "")?;
     let mut changes = source
+        .changes()
         .events()
         .context("it tells of changes")?
         .filter_map(|event| {
@@ -435,6 +436,7 @@ async fn notifications_resume_after_a_database_restart() -> anyhow::Result<()> {
     ensure!(
         database
             .source("query: \"SELECT 1\"", "")?
+            .changes()
             .events()
             .is_none()
     );

@@ -4,10 +4,10 @@ use std::fs;
 
 use futures::future::join_all;
 use holdfast_client::{Client, State};
-use holdfast_node::upstream::{FetchFailed, cause};
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
 use holdfast_tests::{cluster::until, servers::PgBouncer};
+use holdfast_upstream::{FetchFailed, cause};
 
 use super::{
     Database, ask, class,

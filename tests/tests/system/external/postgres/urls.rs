@@ -119,7 +119,7 @@ async fn version_1_certificate_encrypts_but_is_not_verified() -> anyhow::Result<
     let found = query_by_url(&database, &address, "sslmode=prefer", IS_ENCRYPTED).await?;
     assert_eq!(found.as_deref(), Some("true"));
     let query = query_by_url(&database, &address, &verified, IS_ENCRYPTED);
-    let (found, causes) = holdfast_node::upstream::cause::capture(query).await;
+    let (found, causes) = holdfast_upstream::cause::capture(query).await;
     assert_eq!(found?, None);
     let cause = causes.of(&FailureClass::Connect.into());
     assert!(

@@ -7,22 +7,18 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures::future::join_all;
-use holdfast_node::upstream::{
-    FetchFailed, Shared,
-    http::{
-        Http, HttpSpec,
-        auth::{
-            AuthSpec,
-            hawk::{Hawk, ResponseSigning},
-            oauth2::{OAuth2, SecretIn},
-        },
-    },
-};
 use holdfast_proto::v1::FailureClass;
 use holdfast_raft::Clock;
 use holdfast_tests::{
     cluster::until,
     origin::{Answer, Behaviour, Gate, Origin, Request},
+};
+use holdfast_upstream::{
+    FetchFailed, Shared,
+    http::{
+        Http, HttpSpec,
+        spec::auth::{AuthSpec, Hawk, OAuth2, ResponseSigning, SecretIn},
+    },
 };
 use ring::{digest, hmac};
 use url::Url;

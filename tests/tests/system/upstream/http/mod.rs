@@ -16,19 +16,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_node::{
-    config::{Config, Overrides},
-    upstream::{
-        Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Limits, Parts, Shared,
-        Source as _, Spec, Value,
-        http::{Http, HttpSpec, Unframed},
-        secret::{Secret, Secrets},
-        template::{TextTemplate, UrlTemplate},
-    },
-};
+use holdfast_config::{Config, Overrides};
 use holdfast_proto::{Key, peer::Validators, v1::FailureClass};
 use holdfast_raft::Clock;
 use holdfast_tests::origin::{Answer, Behaviour, Gate, Origin};
+use holdfast_upstream::{
+    Bounds, CacheDirectives, Content, FetchFailed, FetchParams, Limits, Parts, Shared, Source as _,
+    Spec, Value,
+    http::{Http, HttpSpec, Unframed},
+    secret::{Secret, Secrets},
+    template::{TextTemplate, UrlTemplate},
+};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::net::TcpStream;
 use url::Host;

@@ -18,7 +18,7 @@ use super::{
     PAYLOAD_HASH,
     checksum::{self, sha256_hex},
 };
-use crate::http::reverse::fields::members;
+use crate::http::headers::members;
 
 pub(super) const CHECKSUM_PREFIX: &str = "x-amz-checksum-";
 const DECODED_LENGTH: &str = "x-amz-decoded-content-length";

@@ -24,14 +24,16 @@ use holdfast_runtime::clock::Clock;
 use http::HeaderValue;
 use percent_encoding::{percent_decode_str, percent_encode};
 
-use super::{
-    Auth, secret,
-    sts::{AssumedRole, WebIdentity},
-};
+use super::{Auth, sts::AssumedRole};
 use crate::{
     FetchFailed, Parts,
-    http::{Http, HttpSpec, InvalidHttp, failure, request::OriginRequest},
-    template::{ENCODED_PATH, TextTemplate},
+    http::{
+        Http, HttpSpec, InvalidHttp, failure,
+        headers::secret,
+        request::OriginRequest,
+        spec::auth::{AwsAuth, AwsKeys},
+    },
+    template::ENCODED_PATH,
 };
 
 /// The signer sets these, so those of a caller or of an earlier signature must not be signed.
@@ -41,25 +43,6 @@ const PAYLOAD_HASH: &str = "x-amz-content-sha256";
 const SESSION_TOKEN: &str = "x-amz-security-token";
 /// The signing names of S3's own API. `s3tables` and `s3vectors` are ordinary services.
 const S3_SERVICES: [&str; 4] = ["s3", "s3-object-lambda", "s3-outposts", "s3express"];
-
-/// The settings of `auth.aws`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AwsAuth {
-    pub region: String,
-    pub service: String,
-    pub keys: AwsKeys,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AwsKeys {
-    /// The key and the token are the names of secrets.
-    Static {
-        id: TextTemplate,
-        key: String,
-        session_token: Option<String>,
-    },
-    WebIdentity(WebIdentity),
-}
 
 #[derive(Debug)]
 pub(in crate::http) struct AwsSigner {

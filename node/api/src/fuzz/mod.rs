@@ -1,0 +1,17 @@
+//! The fuzz entry points of the HTTP front end. `tests/fuzz` runs them.
+
+mod cache_control;
+
+pub use self::cache_control::cache_control;
+pub use crate::http::fuzz::rest;
+
+#[cfg(test)]
+mod tests {
+    use holdfast_proto::fuzz::replay;
+
+    #[test]
+    fn seeds() {
+        replay("cache_control", super::cache_control);
+        replay("rest", super::rest);
+    }
+}

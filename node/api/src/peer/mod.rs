@@ -1,0 +1,4 @@
+//! The services through which nodes without a shard read it from this one.
+
+pub mod keys;
+pub mod shards;

@@ -1,0 +1,61 @@
+//! Tells gRPC from plain HTTP on the client port.
+
+use std::{
+    convert::Infallible,
+    future::ready,
+    task::{Context, Poll},
+};
+
+use ::http::{Request, Response, Version, header::CONTENT_TYPE};
+use futures::future::BoxFuture;
+use holdfast_http::{hosts::HostGuard, layer::ResponseBody};
+use tower::Service;
+
+/// The prefix of every gRPC content type.
+const GRPC: &[u8] = b"application/grpc";
+
+/// Routes each request on the client listener to gRPC or plain HTTP, by content type.
+#[derive(Debug)]
+pub struct ProtocolRouter<G, H> {
+    pub grpc: G,
+    pub http: H,
+    pub hosts: HostGuard,
+}
+
+type ResponseFuture = BoxFuture<'static, Result<Response<ResponseBody>, Infallible>>;
+
+impl<G, H, B> Service<Request<B>> for ProtocolRouter<G, H>
+where
+    G: Service<
+            Request<B>,
+            Response = Response<ResponseBody>,
+            Error = Infallible,
+            Future = ResponseFuture,
+        >,
+    H: Service<Request<B>, Error = Infallible, Future = ResponseFuture>,
+{
+    type Response = G::Response;
+    type Error = G::Error;
+    type Future = G::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), G::Error>> {
+        // Neither service applies backpressure, so polling both is harmless.
+        std::task::ready!(self.grpc.poll_ready(context))?;
+        self.http.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let content_type = request.headers().get(CONTENT_TYPE);
+        let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC));
+        // gRPC clients send any authority, such as a resolver's name. No browser speaks HTTP/2 without TLS.
+        let is_grpc_client = is_grpc && request.version() == Version::HTTP_2;
+        if !is_grpc_client && let Err(refusal) = self.hosts.check(&request) {
+            return Box::pin(ready(Ok(refusal.map(|body| ResponseBody::new(body, None)))));
+        }
+        if is_grpc {
+            self.grpc.call(request)
+        } else {
+            self.http.call(request)
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! Decides which keys the policies refresh, and when a value is due.
+
+use bytes::Bytes;
+use holdfast_policy::Policy;
+use holdfast_proto::{
+    timeline::{Millis, after},
+    v1::Origin,
+};
+use holdfast_raft::View;
+
+/// The error that rounding down can add to the difference of two instants.
+pub const ROUNDING_MS: Millis = 2;
+
+/// Returns whether a value is past its refresh point under `policy`. A value set through a node
+/// that had no policy for the key is plain and has no refresh point, so it is due when a fetched
+/// one would be.
+pub fn is_due(view: &View, policy: &Policy, now: Millis) -> bool {
+    let set_at = view.timeline().fetched_at;
+    let is_plain = view.origin() == Origin::Plain;
+    view.is_due(now) || is_plain && now >= after(set_at, policy.refresh_after_plain())
+}
+
+/// Returns disjoint prefixes that cover all keys of the policies.
+pub(crate) fn covering_prefixes<'p>(policies: impl Iterator<Item = &'p Policy>) -> Vec<Bytes> {
+    let mut prefixes: Vec<Bytes> = policies
+        .map(|policy| policy.pattern.literal_prefix().into())
+        .collect();
+    prefixes.sort();
+    prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+    prefixes
+}
