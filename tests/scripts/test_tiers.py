@@ -54,8 +54,7 @@ def test_every_rust_test_program_is_run():
     packages = json.loads(subprocess.check_output(command, cwd=ROOT))["packages"]
     targets = [target for package in packages for target in package["targets"] if target["test"]]
     others = {target["name"] for target in targets if target["kind"] not in (["lib"], ["bin"])}
-    [selection] = re.findall(r"^integration=.*", (ROOT / ".ci/test-all").read_text(), re.MULTILINE)
-    assert others == set(re.findall(r"--test (\w+)", selection))
+    assert others == set(re.findall(r"--test (\w+)", (ROOT / ".ci/test-all").read_text()))
     # Neither script builds the programs' own unit tests, so they must have none.
     for program in (target for target in targets if target["kind"] == ["bin"]):
         assert not re.search(r"\btest[])]|^mod ", Path(program["src_path"]).read_text(), re.MULTILINE), program["name"]
