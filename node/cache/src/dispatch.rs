@@ -286,6 +286,13 @@ impl PendingGet {
         matches!(self.next, Continuation::Read(PendingRead::Remote(_)))
     }
 
+    /// Keeps a read that a holder has declined out of further shared calls.
+    pub fn keep_alone(&mut self) {
+        if let Continuation::Read(read) = &mut self.next {
+            read.keep_alone();
+        }
+    }
+
     /// Returns what the Get waits for, unless that is only buffer space.
     pub fn read(&self) -> Option<&PendingRead> {
         match &self.next {

@@ -1,4 +1,4 @@
-//! The settings of the Redis listener. They are defined here so that both `config` and `api` can
+//! The settings of the Redis listener. They are defined here so that both `config` and `redis` can
 //! name them.
 
 use std::time::Duration;

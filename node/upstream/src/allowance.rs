@@ -1,6 +1,6 @@
 //! The calls that this node may start under an upstream's limit per minute or hour.
 //!
-//! `refresh` reserves them from the cluster. Each call takes one just before it starts, and a
+//! The fetch engine reserves them from the cluster. Each call takes one just before it starts, and a
 //! reserved call that is not taken in time is lost.
 
 use std::{

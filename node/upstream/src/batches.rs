@@ -6,7 +6,7 @@
 //! ```
 //! A batch is formed when it is sent, so it grows while waiting for a permit or the rate limit.
 //! Each result goes only to its own key, and a call is cancelled once all its fetches are dropped.
-//! Keys are not deduplicated here: `refresh` starts a key's next fetch only after its last has ended or gone silent.
+//! Keys are not deduplicated here: the fetch engine starts a key's next fetch only after its last has ended or gone silent.
 
 use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
 

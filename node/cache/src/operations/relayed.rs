@@ -74,6 +74,7 @@ impl Cache {
                     Err(error) => Err(error),
                 }
             }
+            Some(Request::Hits(hits)) => self.hits().serve_hits(hits).map(Response::Hits),
             Some(Request::Shared(reads)) => Ok(self.serve_shared(batch, reads)),
             Some(Request::Load(load))
                 if (load.keys.first())
@@ -104,7 +105,13 @@ impl Cache {
         };
         let gets = reads.gets.iter().map(|get| answer(get).unwrap_or_default());
         let (gets, value_bytes) = gets.unzip();
-        Response::Shared(SharedAnswers { gets, value_bytes })
+        let runs = reads.runs.iter();
+        let runs = runs.map(|run| self.hits().serve_hits(run).unwrap_or_default());
+        Response::Shared(SharedAnswers {
+            gets,
+            value_bytes,
+            runs: runs.collect(),
+        })
     }
 
     /// Fails if the call would read entries from a replica that is further behind than it allows.
@@ -119,7 +126,9 @@ impl Cache {
         };
         match call.request {
             // The keys belong to any shards. After a refusal, each is asked for on its own.
-            Some(Request::Shared(_)) => self.router().routes().iter().try_for_each(check),
+            Some(Request::Hits(_) | Request::Shared(_)) => {
+                self.router().routes().iter().try_for_each(check)
+            }
             Some(Request::Get(_) | Request::BatchGet(_) | Request::Load(_)) => {
                 self.router().route_to(call.shard).map_or(Ok(()), check)
             }
@@ -156,7 +165,7 @@ impl Cache {
                 .map(|()| Response::Revision(replica.applied().revision))
                 .map_err(Error::from),
             // The first stage has answered the calls that never wait.
-            Some(Request::Shared(_)) | None => {
+            Some(Request::Hits(_) | Request::Shared(_)) | None => {
                 Err(Error::field("request", "this node does not know the call"))
             }
         };

@@ -21,6 +21,7 @@ pub(crate) mod lease;
 pub(crate) mod options;
 pub mod provenance;
 pub(crate) mod remote;
+pub mod remote_hits;
 mod resume;
 pub(crate) mod session;
 pub mod storage;
@@ -491,6 +492,13 @@ impl PendingRead {
     /// Returns whether a holder answers the read.
     pub fn is_remote(&self) -> bool {
         matches!(self, Self::Remote(_))
+    }
+
+    /// Keeps a read that a holder has declined out of further shared calls.
+    pub(crate) fn keep_alone(&mut self) {
+        if let Self::Remote(get) = self {
+            get.is_alone = true;
+        }
     }
 
     /// Returns whether the read waits only for a fetch.

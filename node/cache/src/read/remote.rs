@@ -53,6 +53,8 @@ pub struct RemoteGet {
     revisions: Vec<(ShardId, Revision)>,
     /// The size of the value, once a holder has found it too large to return without a reservation.
     value_bytes: usize,
+    /// A shared call would decline it.
+    pub(super) is_alone: bool,
 }
 
 /// The part of a batch that belongs to one shard that this node does not hold.
@@ -129,7 +131,7 @@ impl RemoteReads {
             self.metrics.reads_routed.inc();
         }
         let routed = self.shared.begin();
-        let shared = if get.value_bytes == 0 {
+        let shared = if get.value_bytes == 0 && !get.is_alone {
             routed.get(route, request, deadline).await?
         } else {
             None
@@ -269,6 +271,15 @@ impl RemoteReads {
         });
         self.metrics.routed_calls.inc();
         part.response = Some(self.relay.call(route, request, deadline).await);
+    }
+
+    pub(super) fn shared(&self) -> &Arc<SharedCalls> {
+        &self.shared
+    }
+
+    /// Counts answers that holders gave as served.
+    pub fn count_routed(&self, keys: usize) {
+        self.metrics.reads_routed.inc_by(keys as u64);
     }
 }
 

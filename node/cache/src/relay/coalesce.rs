@@ -1,8 +1,8 @@
 //! Gathers the routed reads that are ready together, from any clients, into one call to their holder.
 //!
 //! ```text
-//! Get ─► open call ─► holder: first stage only ─► answered
-//!                                              └► declined ─► a call of its own
+//! Get, or run of keys ─► open call ─► holder: first stage only ─► answered
+//!                                                              └► declined ─► a call of its own
 //! ```
 //! Like the first stage of a local read, a shared call never waits on the holder and only succeeds. So no
 //! read delays another, and waits, errors and failover are left to a read's own call. A call stays open
@@ -16,10 +16,14 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use holdfast_error::Error;
 use holdfast_proto::{
     ShardId,
-    peer::{SharedAnswers, SharedReads, key_call::Request, key_reply::Response},
+    peer::{
+        PlainAnswers, RelayedHits, SharedAnswers, SharedReads, key_call::Request,
+        key_reply::Response,
+    },
     v1,
 };
 use holdfast_raft::{Clock, Deadline, Route, task};
@@ -87,13 +91,25 @@ struct OpenCall {
     /// The task that sends it. Its reads own the task, so none depends on another being polled.
     task: Weak<AbortOnDropHandle<()>>,
     shards: Vec<ShardId>,
+    keys: usize,
     bytes: usize,
     reads: SharedReads,
-    /// In the order of `reads`. Dropping a waiter declines its read.
-    waiters: Vec<oneshot::Sender<HolderAnswer>>,
+    waiters: Waiters,
+}
+
+/// The waiters of a call, in the order of its reads. Dropping one declines its read.
+#[derive(Default)]
+struct Waiters {
+    gets: Vec<oneshot::Sender<HolderAnswer>>,
+    runs: Vec<oneshot::Sender<PlainAnswers>>,
 }
 
 impl SharedCalls {
+    /// Returns whether a read that begins now may share a call.
+    pub(crate) fn has_company(&self) -> bool {
+        self.readers.load(Ordering::Relaxed) > 0 && !self.state.lock().is_paused()
+    }
+
     pub(crate) fn begin(self: &Arc<Self>) -> RoutedRead<'_> {
         let has_company = self.readers.fetch_add(1, Ordering::Relaxed) > 0;
         RoutedRead {
@@ -102,20 +118,19 @@ impl SharedCalls {
         }
     }
 
-    /// Puts a read into an open call. The call is abandoned once no read keeps its task.
+    /// Lets `add` put a read into an open call. The call is abandoned once no read keeps its task.
     fn join(
         self: &Arc<Self>,
         holder: u64,
-        shard: ShardId,
-        request: &v1::GetRequest,
+        shards: &[ShardId],
         deadline: &Deadline,
-        waiter: oneshot::Sender<HolderAnswer>,
+        add: impl FnOnce(&mut OpenCall),
     ) -> Arc<AbortOnDropHandle<()>> {
         let max_lag = lag_bound::current();
         let state = &mut *self.state.lock();
         let mut calls = state.calls.iter().enumerate();
         let open = calls.find_map(|(index, call)| {
-            let has_room = call.waiters.len() < CALL_KEYS && call.bytes < CALL_BYTES;
+            let has_room = call.keys < CALL_KEYS && call.bytes < CALL_BYTES;
             let fits = has_room && call.holder == holder && call.max_lag == max_lag;
             Some((index, fits.then(|| call.task.upgrade())??))
         });
@@ -131,12 +146,13 @@ impl SharedCalls {
                 deadline: deadline.clone(),
                 task: Arc::downgrade(&task),
                 shards: Vec::new(),
+                keys: 0,
                 bytes: 0,
                 reads: SharedReads {
                     value_bytes_max: UNRESERVED_BYTES as u64,
                     ..SharedReads::default()
                 },
-                waiters: Vec::new(),
+                waiters: Waiters::default(),
             });
             (state.calls.len() - 1, task)
         });
@@ -144,12 +160,12 @@ impl SharedCalls {
         if call.deadline.is_before(deadline) {
             call.deadline = deadline.clone();
         }
-        if !call.shards.contains(&shard) {
-            call.shards.push(shard);
+        for shard in shards {
+            if !call.shards.contains(shard) {
+                call.shards.push(*shard);
+            }
         }
-        call.bytes += request.key.len() + request.token.len();
-        call.reads.gets.push(request.clone());
-        call.waiters.push(waiter);
+        add(call);
         task
     }
 
@@ -158,16 +174,13 @@ impl SharedCalls {
         let Some(call) = self.state.lock().take(number) else {
             return;
         };
-        let reads = call.waiters.len();
+        let reads = call.waiters.gets.len() + call.waiters.runs.len();
         // A Get that nothing has joined is better off with its own call, which may wait.
-        if reads == 1 {
+        if reads == 1 && call.waiters.runs.is_empty() {
             return;
         }
         let request = Request::Shared(call.reads);
-        self.metrics.routed_calls.inc();
-        let sent = self
-            .relay
-            .try_call(call.holder, &call.shards, request, &call.deadline);
+        let sent = self.call(call.holder, &call.shards, request, &call.deadline);
         // A holder that has failed now comes last, so the next call goes to another.
         let Some(response) = lag_bound::scope(call.max_lag, Box::pin(sent)).await else {
             return;
@@ -179,7 +192,18 @@ impl SharedCalls {
         };
         state.account(reads, answered(&answers), self.router.clock());
         drop(state);
-        deliver(call.waiters, answers);
+        call.waiters.deliver(answers);
+    }
+
+    async fn call(
+        &self,
+        holder: u64,
+        shards: &[ShardId],
+        request: Request,
+        deadline: &Deadline,
+    ) -> Option<Response> {
+        self.metrics.routed_calls.inc();
+        self.relay.try_call(holder, shards, request, deadline).await
     }
 }
 
@@ -199,11 +223,39 @@ impl RoutedRead<'_> {
             return Ok(None);
         };
         let (waiter, answer) = oneshot::channel();
-        let _task = self
-            .calls
-            .join(holder, route.shard(), request, deadline, waiter);
+        let _task = self.calls.join(holder, &[route.shard()], deadline, |call| {
+            call.keys += 1;
+            call.bytes += request.key.len() + request.token.len();
+            call.reads.gets.push(request.clone());
+            call.waiters.gets.push(waiter);
+        });
         let answer = deadline.limit(answer).await;
         answer.map(Result::ok).map_err(|_| Error::deadline())
+    }
+
+    /// Returns a holder's answers to the leading keys of a run, which belong to `shards`.
+    pub(crate) async fn run(
+        &self,
+        holder: u64,
+        shards: &[ShardId],
+        run: RelayedHits,
+        deadline: &Deadline,
+    ) -> Option<PlainAnswers> {
+        if !self.may_share {
+            let request = Request::Hits(run);
+            return match self.calls.call(holder, shards, request, deadline).await? {
+                Response::Hits(answers) => Some(answers),
+                _ => None,
+            };
+        }
+        let (waiter, answers) = oneshot::channel();
+        let _task = self.calls.join(holder, shards, deadline, |call| {
+            call.keys += run.keys.len();
+            call.bytes += run.keys.iter().map(Bytes::len).sum::<usize>() + run.token.len();
+            call.reads.runs.push(run);
+            call.waiters.runs.push(waiter);
+        });
+        deadline.limit(answers).await.ok()?.ok()
     }
 }
 
@@ -214,7 +266,7 @@ impl Drop for RoutedRead<'_> {
 }
 
 /// Returns the holder to ask first for a shard that this node does not hold, if any responds.
-fn best_holder(route: &Route) -> Option<u64> {
+pub(crate) fn best_holder(route: &Route) -> Option<u64> {
     let is_routed = route.local().is_none() && route.unserved_since().is_none();
     is_routed.then(|| route.holders().first().copied())?
 }
@@ -243,14 +295,19 @@ impl Gathering {
     }
 }
 
-/// Gives each waiter its answer. Sending fails only if the read has ended.
-fn deliver(waiters: Vec<oneshot::Sender<HolderAnswer>>, answers: SharedAnswers) {
-    let gets = answers.gets.into_iter().zip(answers.value_bytes);
-    for (waiter, (response, bytes)) in waiters.into_iter().zip(gets) {
-        if response.answer.is_some() {
-            let _ = waiter.send(HolderAnswer::Response(response));
-        } else if bytes > 0 {
-            let _ = waiter.send(HolderAnswer::ValueBytes(bytes));
+impl Waiters {
+    /// Sending fails only if the read has ended.
+    fn deliver(self, answers: SharedAnswers) {
+        let gets = answers.gets.into_iter().zip(answers.value_bytes);
+        for (waiter, (response, bytes)) in self.gets.into_iter().zip(gets) {
+            if response.answer.is_some() {
+                let _ = waiter.send(HolderAnswer::Response(response));
+            } else if bytes > 0 {
+                let _ = waiter.send(HolderAnswer::ValueBytes(bytes));
+            }
+        }
+        for (waiter, answers) in self.runs.into_iter().zip(answers.runs) {
+            let _ = waiter.send(answers);
         }
     }
 }
@@ -260,7 +317,8 @@ fn answered(answers: &SharedAnswers) -> usize {
     let gets = answers.gets.iter().zip(&answers.value_bytes);
     let gets = gets
         .filter(|(response, bytes)| response.answer.is_some() || **bytes > UNRESERVED_BYTES as u64);
-    gets.count()
+    let runs = answers.runs.iter().filter(|run| !run.lengths.is_empty());
+    gets.count() + runs.count()
 }
 
 #[cfg(test)]

@@ -37,7 +37,7 @@ struct StagedCommand {
 }
 
 /// Answers the commands of one batch.
-struct HitWriter<'a> {
+pub(super) struct HitWriter<'a> {
     batch: HitBatch<'a>,
     admission: &'a Admission,
     recorder: Recorder<'a>,
@@ -80,7 +80,7 @@ impl Pipeline {
     }
 
     #[inline]
-    fn may_answer_hits(&self) -> bool {
+    pub(super) fn may_answer_hits(&self) -> bool {
         read_header(&mut self.input.unparsed()).is_some()
             && self.queued.is_empty()
             && self.restriction.is_none()
@@ -91,7 +91,7 @@ impl Pipeline {
 
     /// Removes the commands that were answered from the input.
     #[inline]
-    fn consume_hits(&mut self, bytes: usize) {
+    pub(super) fn consume_hits(&mut self, bytes: usize) {
         self.input.consume(bytes);
         if let Some(redirector) = &mut self.redirector {
             redirector.advance(!self.input.unparsed().is_empty());
@@ -103,7 +103,7 @@ impl Pipeline {
 
 impl<'a> HitWriter<'a> {
     #[inline]
-    fn new(
+    pub(super) fn new(
         batch: HitBatch<'a>,
         admission: &'a Admission,
         space: &'a mut ReplySpace,
@@ -123,9 +123,34 @@ impl<'a> HitWriter<'a> {
         }
     }
 
+    /// Answers a GET of a key that is not staged.
+    pub(super) fn local_get(&mut self, key: &[u8]) -> Option<()> {
+        let key = self
+            .batch
+            .stage(key)
+            .filter(|_| self.output.len() < FLUSH_BYTES)?;
+        self.get(&key)?;
+        self.commands += 1;
+        Some(())
+    }
+
+    /// Answers a GET with the value that a holder has returned.
+    pub(super) fn remote_get(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
+        self.admit(value.map_or(0, <[u8]>::len), SMALL_VALUE_BYTES)?;
+        if let Some(value) = value {
+            self.hits += 1;
+            blob(self.output.tail(), b'$', value);
+        } else {
+            self.write_miss();
+        }
+        self.record_get(key, value.is_some());
+        self.commands += 1;
+        Some(())
+    }
+
     /// Counts the answers, and makes `session` require what the local ones reflect.
     #[inline]
-    fn finish(&self, resp: &Resp, session: &mut Token) {
+    pub(super) fn finish(&self, resp: &Resp, session: &mut Token) {
         self.batch.extend_session(session);
         resp.stats.commands(self.commands);
         resp.stats.lookups(self.hits, self.misses);
@@ -269,7 +294,7 @@ impl<'a> HitWriter<'a> {
 /// Takes a GET or MGET from `input` up to its first key. Returns whether it is an MGET, and its number
 /// of keys.
 #[inline]
-fn read_header(input: &mut &[u8]) -> Option<(bool, usize)> {
+pub(super) fn read_header(input: &mut &[u8]) -> Option<(bool, usize)> {
     let keys = in_place::word_count(input)? - 1;
     match (in_place::word(input)?, keys) {
         (b"GET" | b"get", 1) => Some((false, keys)),
@@ -280,7 +305,7 @@ fn read_header(input: &mut &[u8]) -> Option<(bool, usize)> {
 
 /// Takes a key from `input`, if it is valid and the client may read it.
 #[inline]
-fn readable_key<'k>(input: &mut &'k [u8], admission: &Admission) -> Option<&'k [u8]> {
+pub(super) fn readable_key<'k>(input: &mut &'k [u8], admission: &Admission) -> Option<&'k [u8]> {
     let is_valid = |key: &[u8]| key.len() <= KEY_BYTES_MAX && !database::is_reserved(key);
     in_place::word(input).filter(|key| is_valid(key) && admission.may_read(key))
 }

@@ -1,12 +1,13 @@
 //! Runs the commands of one connection, and sends their replies in order.
 //!
-//! Consecutive reads form a read batch (`hits`, then `reads`). Writes and MULTI
+//! Consecutive reads form a read batch (`hits` and `remote_hits`, then `reads`). Writes and MULTI
 //! blocks form a write batch, which also spans the reads between them (`writes`). A read sees the writes
 //! before it and none after it, and commands on the same key take effect in order.
 
 mod hits;
 mod output;
 mod reads;
+mod remote_hits;
 mod remote_reads;
 mod writes;
 
@@ -52,6 +53,8 @@ pub(crate) struct Pipeline {
     /// The commands that were parsed ahead of their turn.
     queued: VecDeque<Command>,
     preloaded: PreloadedKeys,
+    /// The holders have left the next reads unanswered in a call that never waits.
+    was_declined: bool,
     /// A read has ended the last write batch. Reads that ran ahead of such a read are wasted, and charged again.
     was_cut_short: bool,
     stream: StreamWriter,
@@ -77,6 +80,7 @@ impl Pipeline {
             transaction: Transaction::default(),
             queued: VecDeque::new(),
             preloaded: PreloadedKeys::default(),
+            was_declined: false,
             was_cut_short: false,
             stream,
             output: Output::default(),
@@ -109,6 +113,9 @@ impl Pipeline {
                 drop(operation);
                 if has_hits && self.input.unparsed().is_empty() {
                     break;
+                }
+                if self.begins_with_remote_get() && Box::pin(self.answer_remote_hits()).await? {
+                    continue;
                 }
                 match self.next_command() {
                     Some(Command::Write(write)) => self.run_writes(write).await?,

@@ -129,7 +129,12 @@ impl Pipeline {
     }
 
     async fn run_reads(&mut self, first: ReadCommand, admission: Admission) -> io::Result<()> {
-        let (pending, held) = self.look_up(first, &admission);
+        let (mut pending, held) = self.look_up(first, &admission);
+        if std::mem::take(&mut self.was_declined) {
+            for get in &mut pending {
+                get.keep_alone();
+            }
+        }
         if pending.is_empty() {
             return Ok(());
         }

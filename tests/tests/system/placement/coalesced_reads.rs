@@ -153,9 +153,7 @@ async fn redis_reads(routing: &Routing) -> anyhow::Result<()> {
     let gets: Vec<_> = keys().map(|key| format!("GET {key}")).collect();
     let values: Vec<_> = keys().map(RespReply::Bulk).collect();
     assert_eq!(connections[0].pipeline(&gets).await?, values);
-    routing
-        .check_shared("pipelined GET", before, READS / 2)
-        .await?;
+    routing.check_shared("pipelined GET", before, 1).await?;
 
     let before = routing.since(Counts::default()).await?;
     let checks: Vec<_> = keys().map(|key| format!("EXISTS {key}")).collect();

@@ -4,7 +4,7 @@
 //! ```text
 //! not due   served from memory, like any Get
 //! due       the log picks the holder; all readers get the stored value meanwhile
-//! too old   the same, but the others first wait for the holder's value, as `window` decides
+//! too old   the same, but the others first wait for the holder's value, as `stale_window` decides
 //! absent    the log picks the holder; the others wait until their deadline (async: PLACEHOLDER)
 //! ```
 //! No command is proposed if this replica already knows the holder. Only the log decides whether a
