@@ -35,7 +35,7 @@ const SAMPLER_ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
 const SERVICE_NAME: &str = "holdfastd";
 /// The filter if `RUST_LOG` is unset. openraft warns about every message to a dead peer, and the
 /// replica logs the outcome anyway. Request spans are only for export.
-const LOG_DEFAULT: &str = "info,holdfast_telemetry=warn,holdfast_request::operation::waits=warn,holdfast_raft::consensus::proposer::spans=warn,openraft=error,h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
+const LOG_DEFAULT: &str = "info,holdfast_telemetry=warn,holdfast_request::operation::waits=warn,holdfast_raft::consensus::spans=warn,openraft=error,h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn";
 /// The target prefix of exported spans. Spans of the exporter's own crates would cause a feedback
 /// loop, and log lines with their own targets only repeat a span.
 const EXPORTED: &str = "holdfast";

@@ -26,6 +26,7 @@ mod share;
 mod spread;
 mod staging;
 mod transfers;
+mod unpack;
 
 use std::{
     io,

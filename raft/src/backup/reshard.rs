@@ -22,7 +22,7 @@ use holdfast_proto::{
 
 use super::{
     FoundError,
-    restore::{ProgressReader, check_header, unpack, unpacked},
+    unpack::{ProgressReader, check_header, unpack, unpacked},
 };
 use crate::{
     consensus::snapshot::list_files,

@@ -3,11 +3,7 @@
 //!
 //! Both clusters accept writes, and neither gives way. Both report the contact while it lasts.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use holdfast_proto::{
@@ -15,7 +11,6 @@ use holdfast_proto::{
     v1::NodeProblem,
     verdict::Condition,
 };
-use parking_lot::Mutex;
 
 use super::{bootstrap::discovery, local::LocalNode, succession};
 use crate::{runtime::task::until_next, transport::call_address};
@@ -24,35 +19,6 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// An address that belongs to this cluster is probed once in this many rounds.
 const OWN_ROUNDS: usize = 60;
-/// A foreign node that has been silent for this long has stopped, or is no longer listed.
-const SILENT_AFTER: Duration = Duration::from_secs(12);
-const REMEMBERED_MAX: usize = 64;
-
-/// The cluster ID at each foreign node's address, and the monotonic time of the last contact.
-#[derive(Default)]
-pub(crate) struct ForeignNodes(Mutex<BTreeMap<String, (String, Duration)>>);
-
-impl ForeignNodes {
-    /// Returns the addresses of each cluster with which this node is in contact.
-    pub(crate) fn clusters(&self, now: Duration) -> BTreeMap<String, Vec<String>> {
-        let mut clusters = BTreeMap::<_, Vec<_>>::new();
-        for (address, (cluster_id, at)) in self.0.lock().iter() {
-            if now < *at + SILENT_AFTER {
-                let addresses = clusters.entry(cluster_id.clone()).or_default();
-                addresses.push(address.clone());
-            }
-        }
-        clusters
-    }
-
-    fn note(&self, address: &str, cluster_id: &str, now: Duration) {
-        let mut nodes = self.0.lock();
-        nodes.retain(|known, (_, at)| known != address && now < *at + SILENT_AFTER);
-        if nodes.len() < REMEMBERED_MAX {
-            nodes.insert(address.to_owned(), (cluster_id.to_owned(), now));
-        }
-    }
-}
 
 /// Records contact with the node at `address` if its cluster is foreign, and returns whether it is.
 pub(super) fn meet(

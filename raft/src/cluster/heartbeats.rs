@@ -23,8 +23,7 @@ use tonic::Status;
 use super::local::{LocalNode, OpenReplicas};
 use crate::{
     consensus::{
-        election::{campaign::CHECK_INTERVAL, timeouts::RaftTimeouts},
-        network::HEARTBEAT_TIMEOUT,
+        election::campaign::CHECK_INTERVAL, network::HEARTBEAT_TIMEOUT, timeouts::RaftTimeouts,
     },
     runtime::task::every,
     transport::beats::BeatLink,

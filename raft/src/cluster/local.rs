@@ -25,14 +25,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     catch_up::CatchUpTracker,
-    foreign::ForeignNodes,
     founding::FoundingQueue,
     identity::{self, IdentityFile},
-    lineage::sightings::Sightings,
+    lineage::{foreign_nodes::ForeignNodes, sightings::Sightings},
     progress::StallTracker,
 };
 use crate::{
-    consensus::{election::timeouts::is_slower, log::LogKept},
+    consensus::{log::LogKept, timeouts::is_slower},
     replica::{Replica, ReplicaParts, evict::EntryInfo},
     route::{HeldReplicas, RouteTable},
     runtime::clock::Clock,

@@ -18,7 +18,8 @@ use super::{
     foreign,
     lineage::source,
     local::LocalNode,
-    membership::{self, Admission, ChangeCoordinator, HelloExchange, MemberChange},
+    membership::{Admission, ChangeCoordinator, HelloExchange, MemberChange},
+    reports,
     succession::{self, rivals},
 };
 use crate::transport::Peers;
@@ -273,12 +274,12 @@ impl MembershipServer {
         let request = request.into_inner();
         self.peers()?.check(request.header.as_ref())?;
         let mut response = if request.routes_only {
-            membership::report_routes(&self.local)
+            reports::report_routes(&self.local)
         } else {
-            membership::report(&self.local)
+            reports::report(&self.local)
         };
         if request.measures_unevictable {
-            membership::unevictable::add_to(&mut response, &self.local).await;
+            reports::unevictable::add_to(&mut response, &self.local).await;
         }
         Ok(Response::new(response))
     }

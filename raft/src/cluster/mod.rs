@@ -16,6 +16,8 @@ pub(crate) mod membership;
 pub(crate) mod membership_server;
 pub(crate) mod placement;
 mod progress;
+mod propose;
 pub(crate) mod replica_server;
+pub(crate) mod reports;
 pub(crate) mod succession;
 pub(crate) mod tasks;

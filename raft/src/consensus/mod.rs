@@ -12,7 +12,9 @@ pub(crate) mod proposer;
 pub(crate) mod quorum;
 pub(crate) mod read_index;
 pub(crate) mod snapshot;
+mod spans;
 pub(crate) mod state_machine;
+pub(crate) mod timeouts;
 pub(crate) mod types;
 
 use std::{sync::Arc, time::Duration};

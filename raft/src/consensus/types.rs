@@ -10,7 +10,7 @@ use bytes::Bytes;
 use holdfast_proto::peer::{self, Member, Outcome};
 use openraft::{RaftTypeConfig, entry::RaftEntry, impls, vote::RaftLeaderId};
 
-use super::proposer::spans::SpanHandle;
+use super::spans::SpanHandle;
 
 pub(crate) type NodeId = u64;
 

@@ -22,7 +22,7 @@ use holdfast_proto::{
 };
 use tokio::sync::{mpsc, watch};
 
-use super::{Replica, Throttles};
+use super::Throttles;
 use crate::{
     consensus::{
         gather::Gather,
@@ -66,7 +66,7 @@ pub(super) struct LeaderRoute {
     pub(super) clock: Clock,
 }
 
-pub(super) struct Forwarder {
+pub(crate) struct Forwarder {
     /// Indexed by [`WriteSize`].
     queues: [CommandQueue; 3],
     route: LeaderRoute,
@@ -79,15 +79,14 @@ pub(crate) struct RemoteWriter {
 }
 
 impl RemoteWriter {
-    /// `first` is the node's replica of shard 0, whose timeouts are those of the whole cluster.
+    /// Takes the forwarding of the node's replica of shard 0, whose timeouts are those of the whole cluster.
     pub(crate) fn start(
-        first: &Replica,
+        (forwarder, throttles): (&Forwarder, &Arc<Throttles>),
         shard: ShardId,
         leader: watch::Receiver<Option<Leader>>,
         cut_off: &CutOffSignal,
         tasks: &Tasks,
     ) -> Self {
-        let (forwarder, throttles) = first.forwarding();
         let route = LeaderRoute {
             shard,
             leader,

@@ -13,6 +13,7 @@ mod leader;
 mod service;
 mod tasks;
 mod throttles;
+mod watcher;
 
 use std::sync::Arc;
 
@@ -30,16 +31,18 @@ pub(crate) use self::{
         RETRY_PAUSE,
         outage::{CUT_OFF_AFTER, LEADER_WAIT_MAX},
     },
+    tasks::scheduler::TaskScheduler,
     throttles::Throttles,
 };
 use self::{group::RaftGroup, leader::Leadership, service::ServiceState};
 use crate::{
     consensus::{
-        election::{campaign::Campaign, timeouts::SharedTimeouts},
+        election::campaign::Campaign,
         log::{LogKept, ShardLog, SharedLog},
         network::Network,
         read_index::leader_proof::LeaderProof,
         snapshot,
+        timeouts::SharedTimeouts,
     },
     runtime::{
         clock::Clock,
@@ -65,6 +68,7 @@ pub(crate) struct ReplicaParts {
     pub(crate) memory_bytes_max: u64,
     pub(crate) budgets: Arc<SharedBudgets>,
     pub(crate) throttles: Arc<Throttles>,
+    pub(crate) scheduler: Arc<TaskScheduler>,
     pub(crate) log_kept: LogKept,
     pub(crate) must_catch_up: bool,
     /// The log has the `Incomplete` mark.

@@ -1,11 +1,9 @@
-//! The queues and the task scheduler that all replicas of a node share, so that bounds and timers do
-//! not grow with the shard count.
+//! The queues that all replicas of a node share, so that their bounds do not grow with the shard count.
 
 use std::{io, sync::Arc};
 
 use holdfast_proto::Key;
 
-use super::tasks::scheduler::TaskScheduler;
 use crate::{
     consensus::proposer::{lanes::WriteLanes, waves::Waves},
     runtime::disk_reads::DiskReadPool,
@@ -19,7 +17,6 @@ pub(crate) struct Throttles {
     /// Large writes that this node proposes, whichever node sent them.
     pub(super) proposed: WriteLanes,
     pub(super) waves: Arc<Waves>,
-    pub(super) scheduler: TaskScheduler,
 }
 
 impl Throttles {
@@ -43,7 +40,6 @@ impl Default for Throttles {
             sent: WriteLanes::of_sender(),
             proposed: WriteLanes::of_leader(),
             waves: Arc::default(),
-            scheduler: TaskScheduler::default(),
         }
     }
 }

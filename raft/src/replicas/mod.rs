@@ -39,6 +39,7 @@ use crate::{
         membership_server::MembershipServer,
         placement::{self, MoveController, ReplicaKeeper},
         replica_server::ReplicaServer,
+        reports::health,
         succession::rivals,
         tasks::NodeMaintenance,
     },
@@ -202,7 +203,10 @@ impl Replicas {
             opened.routes.maintain(&this.tasks).await;
         });
         self.duty("plan moves", self, |this| {
-            MoveController::run(this.local.clone(), this.changes.clone())
+            let changes = this.changes.clone();
+            MoveController::run(this.local.clone(), move |member| {
+                changes.clone().remove_emptied(member)
+            })
         });
         self.duty("finish the restore", &self.local, backup::finish_restore);
         self.duty("expire transfers", &self.backups, BackupServer::expire);
@@ -345,7 +349,7 @@ impl Replicas {
 
     /// Returns true if this node is a new member whose first copy of the data advances.
     pub fn is_joining(&self) -> bool {
-        membership::health::is_joining(&self.local)
+        health::is_joining(&self.local)
     }
 
     /// Returns true if a snapshot has been replacing the state of `shard` for more than a moment.
@@ -560,6 +564,7 @@ impl Replicas {
             peers: self.open_peers(&record, &cluster)?,
             pace: Arc::default(),
             throttles: Arc::default(),
+            scheduler: Arc::default(),
             snapshots: self.snapshots.clone(),
             events: self.events.clone(),
             memory_bytes_max: self.local.options().memory_bytes_max,

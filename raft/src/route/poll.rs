@@ -12,10 +12,11 @@ use std::{
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use holdfast_proto::peer::{Member, ReportRequest, ReportResponse, ShardMap};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use super::{Route, RouteTable, freshness::Freshness, remote::HolderRank};
+use super::{Route, freshness::Freshness, remote::HolderRank};
 use crate::{
+    replica::Replica,
     runtime::task::every,
     storage::space::DiskCapacity,
     transport::{CallError, Peers, needs_handshake},
@@ -42,6 +43,14 @@ pub(crate) struct PeerReports {
     hurried: Notify,
     has_first_round: AtomicBool,
     has_lagging_holder: AtomicBool,
+}
+
+/// The parts of the route table that a report updates, or is judged by.
+#[derive(Clone, Copy)]
+pub(super) struct PolledRoutes<'a> {
+    pub(super) all: &'a [Route],
+    pub(super) first: &'a Replica,
+    pub(super) map: &'a watch::Sender<Option<Arc<ShardMap>>>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -136,7 +145,7 @@ impl PeerReports {
     }
 
     /// Polls the members independently, so that a frozen one delays no other. Never returns.
-    pub(super) async fn poll(&self, table: &RouteTable) {
+    pub(super) async fn poll(&self, table: PolledRoutes<'_>) {
         let me = self.peers.identity().node_id;
         let handshake = self.peers.clock().deadline(HANDSHAKE_TIMEOUT);
         let mut every = every(POLL_EVERY);
@@ -151,7 +160,7 @@ impl PeerReports {
                 _ = every.tick() => {
                     members = others();
                     self.forget_others(table, &members);
-                    let is_lagging = table.all().iter().any(Route::has_lagging_holder);
+                    let is_lagging = table.all.iter().any(Route::has_lagging_holder);
                     self.has_lagging_holder.store(is_lagging, Ordering::Relaxed);
                     self.urgent.lock().extend(members.difference(&busy));
                 }
@@ -177,7 +186,7 @@ impl PeerReports {
     }
 
     /// Asks every other member now, and waits for the responses.
-    pub(crate) async fn poll_once(&self, table: &RouteTable) {
+    pub(super) async fn poll_once(&self, table: PolledRoutes<'_>) {
         let ids = self.peers.members().into_iter().map(|member| member.id);
         let others = ids.filter(|&id| id != self.peers.identity().node_id);
         let asked: Vec<_> = others.map(|id| self.ask(table, id, false)).collect();
@@ -185,7 +194,7 @@ impl PeerReports {
     }
 
     /// Returns `id`, and whether to ask again because the member has yet to verify this process.
-    async fn ask(&self, table: &RouteTable, id: u64, is_starting: bool) -> (u64, bool) {
+    async fn ask(&self, table: PolledRoutes<'_>, id: u64, is_starting: bool) -> (u64, bool) {
         let peers = &self.peers;
         let deadline = peers.clock().deadline(TIMEOUT + peers.round_trip(id) * 2);
         let request = ReportRequest {
@@ -204,7 +213,7 @@ impl PeerReports {
         (id, is_unverified)
     }
 
-    fn record(&self, table: &RouteTable, member: &Member, response: ReportResponse) {
+    fn record(&self, table: PolledRoutes<'_>, member: &Member, response: ReportResponse) {
         let node = NodeReport {
             silent_since: None,
             policy_hash: Some(response.policy_hash),
@@ -216,10 +225,10 @@ impl PeerReports {
         };
         let me = self.peers.identity().node_id;
         let own = self.peers.member(me).unwrap_or_default();
-        let (map, now) = (table.map(), self.peers.clock().monotonic());
-        let lease = table.first().pace().lease();
+        let (map, now) = (table.map.borrow().clone(), self.peers.clock().monotonic());
+        let lease = table.first.pace().lease();
         let mut reports = response.shards.into_iter().peekable();
-        for route in table.all() {
+        for route in table.all {
             let shard = route.shard;
             let holder = reports
                 .next_if(|report| report.shard == shard)
@@ -243,9 +252,9 @@ impl PeerReports {
         self.nodes.lock().insert(member.id, node);
     }
 
-    fn silence(&self, table: &RouteTable, id: u64) {
+    fn silence(&self, table: PolledRoutes<'_>, id: u64) {
         let now = self.peers.clock().monotonic();
-        for route in table.all() {
+        for route in table.all {
             route.remote.silence(id, now);
         }
         let mut nodes = self.nodes.lock();
@@ -253,12 +262,12 @@ impl PeerReports {
     }
 
     /// Drops the reports of former members.
-    fn forget_others(&self, table: &RouteTable, members: &BTreeSet<u64>) {
+    fn forget_others(&self, table: PolledRoutes<'_>, members: &BTreeSet<u64>) {
         let known: BTreeSet<u64> = self.nodes.lock().keys().copied().collect();
         let now = self.peers.clock().monotonic();
         for id in known.difference(members) {
             self.nodes.lock().remove(id);
-            for route in table.all() {
+            for route in table.all {
                 route.remote.record(*id, None, Duration::ZERO, now);
             }
         }

@@ -80,7 +80,13 @@ impl RemoteShard {
     pub(super) fn start(&self, shard: ShardId, first: &Replica, tasks: &Tasks) {
         self.writer.get_or_init(|| {
             let cut_off = CutOffSignal(self.is_cut_off.subscribe());
-            RemoteWriter::start(first, shard, self.leader.subscribe(), &cut_off, tasks)
+            RemoteWriter::start(
+                first.forwarding(),
+                shard,
+                self.leader.subscribe(),
+                &cut_off,
+                tasks,
+            )
         });
     }
 

@@ -10,7 +10,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use holdfast_proto::{ShardId, peer::ShardMap};
 use tokio::sync::watch;
 
-use super::{PeerReports, RemoteShard, Route};
+use super::{PeerReports, RemoteShard, Route, poll::PolledRoutes};
 use crate::{replica::Replica, runtime::task::Tasks, transport::Peers};
 
 /// The replicas that a node had open at some moment, in shard order.
@@ -194,7 +194,20 @@ impl RouteTable {
         for route in &self.routes {
             route.remote.start(route.shard, &self.first, tasks);
         }
-        self.reports.poll(self).await;
+        self.reports.poll(self.polled()).await;
+    }
+
+    /// Asks every other member for its report now, and waits for the responses.
+    pub(crate) async fn poll_once(&self) {
+        self.reports.poll_once(self.polled()).await;
+    }
+
+    fn polled(&self) -> PolledRoutes<'_> {
+        PolledRoutes {
+            all: &self.routes,
+            first: &self.first,
+            map: &self.map,
+        }
     }
 }
 

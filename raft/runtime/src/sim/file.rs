@@ -10,22 +10,22 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::task::blocking_io;
+use super::spawn_blocking;
 
 pub struct File(fs::File);
 
 impl File {
     pub async fn open(path: PathBuf) -> io::Result<Self> {
-        blocking_io(move || fs::File::open(path).map(Self)).await
+        spawn_blocking(move || fs::File::open(path).map(Self)).await?
     }
 
     pub async fn create_new(path: PathBuf) -> io::Result<Self> {
-        blocking_io(move || fs::File::create_new(path).map(Self)).await
+        spawn_blocking(move || fs::File::create_new(path).map(Self)).await?
     }
 
     pub async fn sync_all(&self) -> io::Result<()> {
         let file = self.0.try_clone()?;
-        blocking_io(move || file.sync_all()).await
+        spawn_blocking(move || file.sync_all()).await?
     }
 }
 

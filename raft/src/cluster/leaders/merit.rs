@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::{consensus::election::timeouts::is_slower, transport::reachability::CutOffBounds};
+use crate::{consensus::timeouts::is_slower, transport::reachability::CutOffBounds};
 
 /// How well a voter can lead.
 #[derive(Debug, Clone, Copy, Default)]

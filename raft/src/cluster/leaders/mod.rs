@@ -16,15 +16,14 @@ use self::{
     order::LeaderOrder,
     timers::{Transfer, TransferTimers},
 };
+use super::reports::{caught_up::entries_behind, health};
 use crate::{
     cluster::{
         concurrent::concurrently,
         local::{LocalNode, OpenReplicas},
-        membership::{entries_behind, health},
     },
-    consensus::election::timeouts::is_slower,
-    replica::Replica,
-    replica::first_state,
+    consensus::timeouts::is_slower,
+    replica::{Replica, first_state},
     runtime::{clock::Deadline, task::every},
     transport::{Peers, reachability::CutOffBounds},
 };

@@ -6,7 +6,7 @@ use std::{collections::HashMap, time::Duration};
 use holdfast_proto::ShardId;
 
 use super::merit::Motive;
-use crate::cluster::{concurrent::SHARDS_AT_ONCE, membership::caught_up::STABLE_FOR};
+use crate::cluster::{concurrent::SHARDS_AT_ONCE, reports::caught_up::STABLE_FOR};
 
 /// The pause after a transfer starts at `STABLE_FOR` and doubles this often, to 320 s.
 const DOUBLINGS_MAX: u32 = 6;

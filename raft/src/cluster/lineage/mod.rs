@@ -3,5 +3,6 @@
 pub(crate) mod copies;
 pub(crate) mod directory;
 pub(crate) mod epoch;
+pub(crate) mod foreign_nodes;
 pub(crate) mod sightings;
 pub(crate) mod source;

@@ -17,10 +17,7 @@ use holdfast_proto::{
     reason, v1,
 };
 
-use super::{
-    CAUGHT_UP_ENTRIES, CHANGE_TIMEOUT, entries_behind, holders, members_of, propose, rules,
-    status::request_report, unexpected,
-};
+use super::{members_of, rules};
 use crate::{
     cluster::{
         bootstrap::discovery,
@@ -29,6 +26,11 @@ use crate::{
         lineage::source,
         local::{LocalNode, OpenReplicas},
         placement::request::{self, Removal},
+        propose::{CHANGE_TIMEOUT, propose, unexpected},
+        reports::{
+            caught_up::{CAUGHT_UP_ENTRIES, entries_behind},
+            holders, request_report,
+        },
         succession,
     },
     error::{ChangeError, WriteError},
@@ -522,11 +524,8 @@ impl ChangeCoordinator {
     }
 
     /// Removes a member that has given up its replicas, unless its removal was cancelled meanwhile.
-    pub(crate) async fn remove_emptied(
-        &self,
-        opened: &OpenReplicas,
-        member: &Member,
-    ) -> Result<(), ChangeError> {
+    pub(crate) async fn remove_emptied(self: Arc<Self>, member: Member) -> Result<(), ChangeError> {
+        let opened = self.local.until_opened().await;
         let first = opened.routes.first();
         let _one = self.changing.lock().await;
         wait_for_read_index(first).await?;
@@ -536,7 +535,7 @@ impl ChangeCoordinator {
         if !roster.placement.as_ref().is_some_and(is_emptied) {
             return Ok(());
         }
-        self.forget(first, member).await?;
+        self.forget(first, &member).await?;
         self.wait_until_removed(member.id).await
     }
 

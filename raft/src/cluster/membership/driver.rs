@@ -10,7 +10,6 @@ use holdfast_proto::peer::{MarkPlaced, RosterRecord, ShardPlacement, command::Op
 use tokio::sync::Semaphore;
 
 use super::{
-    CAUGHT_UP_ENTRIES, entries_behind,
     group::{GroupChange, GroupMembership},
     step::{self, GroupProgress, Step},
 };
@@ -19,6 +18,7 @@ use crate::{
         concurrent::SHARDS_AT_ONCE,
         leaders,
         local::{LocalNode, OpenReplicas},
+        reports::caught_up::{CAUGHT_UP_ENTRIES, entries_behind},
     },
     consensus::types::LogId,
     replica::{ReadRequirement, Replica},

@@ -10,9 +10,16 @@ use std::{
 use holdfast_proto::peer::{Member, PromoteMember, RosterRecord, command::Op};
 use parking_lot::Mutex;
 
-use super::{caught_up::CaughtUpTracker, entries_behind, holders::has_its_shards, propose, rules};
+use super::rules;
 use crate::{
-    cluster::local::{LocalNode, OpenReplicas},
+    cluster::{
+        local::{LocalNode, OpenReplicas},
+        propose::propose,
+        reports::{
+            caught_up::{CaughtUpTracker, entries_behind},
+            holders::has_its_shards,
+        },
+    },
     replica::Replica,
 };
 

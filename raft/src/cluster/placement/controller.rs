@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use holdfast_proto::{
     ShardId,
     peer::{
-        BlockedMove, ChangePlacement, RosterRecord, ShardMap, ShardPlacement, ShardTarget,
+        BlockedMove, ChangePlacement, Member, RosterRecord, ShardMap, ShardPlacement, ShardTarget,
         command::Op,
     },
 };
@@ -21,8 +21,9 @@ use super::{
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
-        membership::{ChangeCoordinator, propose},
+        propose::propose,
     },
+    error::ChangeError,
     route::Route,
     runtime::task::every,
     state::shard_map,
@@ -69,7 +70,11 @@ struct MoveWatch {
 }
 
 impl MoveController {
-    pub(crate) async fn run(local: Arc<LocalNode>, changes: Arc<ChangeCoordinator>) {
+    /// `remove` takes a member that has given up its replicas out of the cluster.
+    pub(crate) async fn run<F>(local: Arc<LocalNode>, remove: impl Fn(Member) -> F)
+    where
+        F: Future<Output = Result<(), ChangeError>>,
+    {
         let opened = local.until_opened().await;
         place_as_formed(&local, opened).await;
         opened.routes.until_placed().await;
@@ -86,22 +91,22 @@ impl MoveController {
                     opened.blocked_moves.lock().clear();
                     break;
                 }
-                if opened.routes.reports().has_first_round() {
-                    controller.step(&local, opened, &changes).await;
+                if opened.routes.reports().has_first_round()
+                    && let Some(emptied) = controller.step(&local, opened).await
+                    && let Err(error) = Box::pin(remove(emptied.clone())).await
+                    && opened.peers.is_news(&error.to_string())
+                {
+                    tracing::warn!(%error, name = emptied.name, "cannot remove an emptied member yet");
                 }
             }
         }
     }
 
-    async fn step(
-        &mut self,
-        local: &LocalNode,
-        opened: &OpenReplicas,
-        changes: &ChangeCoordinator,
-    ) {
+    /// Records the next targets. If there are none, returns a leaving member that holds no shard any more.
+    async fn step(&mut self, local: &LocalNode, opened: &OpenReplicas) -> Option<Member> {
         let first = opened.routes.first();
         let (roster, now) = (first.state().roster(), first.monotonic());
-        let Some(map) = &roster.placement else { return };
+        let map = roster.placement.as_ref()?;
         let mut targets = self.cancellations(opened, &roster, map, now);
         self.avoided_until.retain(|_, until| now < *until);
         let conditions = Conditions {
@@ -128,18 +133,14 @@ impl MoveController {
             self.idle_for = targets.is_empty().then_some(inputs);
         }
         if !targets.is_empty() {
-            return record(opened, &roster, targets).await;
+            record(opened, &roster, targets).await;
+            return None;
         }
         let emptied = roster
             .members
             .iter()
             .find(|member| map.leaving.contains(&member.id) && map.held_by(member.id) == 0);
-        if let Some(member) = emptied
-            && let Err(error) = Box::pin(changes.remove_emptied(opened, member)).await
-            && opened.peers.is_news(&error.to_string())
-        {
-            tracing::warn!(%error, name = member.name, "cannot remove an emptied member yet");
-        }
+        emptied.cloned()
     }
 
     /// Plans again with the members' present room, because the `wanted` targets copy shards.

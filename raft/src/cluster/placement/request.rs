@@ -16,7 +16,8 @@ use super::{
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
-        membership::{propose, status::request_report},
+        propose::propose,
+        reports::request_report,
     },
     error::{ChangeError, WriteError},
     runtime::task,

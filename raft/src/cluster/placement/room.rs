@@ -13,7 +13,7 @@ use holdfast_proto::{
 
 use crate::cluster::{
     local::{LocalNode, OpenReplicas},
-    membership::{report_routes, unevictable},
+    reports::{report_routes, unevictable},
 };
 
 /// A member's capacity, as a [`Fit::percent`].

@@ -11,7 +11,7 @@ use holdfast_proto::{
 use super::{capacity::shard_limit, conditions, plan};
 use crate::cluster::{
     local::{LocalNode, OpenReplicas},
-    membership::status::report_replica,
+    reports::report_replica,
 };
 
 /// The members, and their reports in the same order.

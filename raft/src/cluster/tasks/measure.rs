@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::NodeMaintenance;
 use crate::{
-    cluster::{local::OpenReplicas, membership::holders},
+    cluster::{local::OpenReplicas, reports::holders},
     route::Route,
     runtime::task::{self, every},
     state::Applied,

@@ -12,11 +12,7 @@ use holdfast_proto::peer::{
 
 use super::NodeMaintenance;
 use crate::{
-    cluster::{
-        concurrent::concurrently,
-        local::OpenReplicas,
-        membership::{health, propose},
-    },
+    cluster::{concurrent::concurrently, local::OpenReplicas, propose::propose, reports::health},
     replica::Replica,
     runtime::task::{self, every},
 };

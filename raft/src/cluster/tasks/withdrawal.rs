@@ -11,7 +11,7 @@ use holdfast_proto::peer::Member;
 
 use super::NodeMaintenance;
 use crate::{
-    cluster::{local::OpenReplicas, membership::request_report},
+    cluster::{local::OpenReplicas, reports::request_report},
     runtime::task::every,
 };
 

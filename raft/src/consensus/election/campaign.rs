@@ -28,7 +28,7 @@ use openraft::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Candidate, ElectionRole, ElectionTimer, tally::PreVoteTally, timeouts::RaftTimeouts};
+use super::{Candidate, ElectionRole, ElectionTimer, tally::PreVoteTally};
 use crate::{
     consensus::{
         RaftHandle,
@@ -36,6 +36,7 @@ use crate::{
         leadership::LeaderClock,
         log::ShardLog,
         quorum::Voters,
+        timeouts::RaftTimeouts,
         types::{LeaderId, LogId, Types, Vote, log_id_to, vote_from, vote_to, vote_to_adopt},
     },
     transport::Peers,

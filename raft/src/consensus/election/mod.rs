@@ -15,12 +15,10 @@
 
 pub(crate) mod campaign;
 mod tally;
-pub(crate) mod timeouts;
 
 use std::time::Duration;
 
-use self::timeouts::RaftTimeouts;
-use super::types::LogId;
+use super::{timeouts::RaftTimeouts, types::LogId};
 
 /// The maximum number of times that the wait for an election doubles.
 const DOUBLINGS_MAX: u32 = 4;

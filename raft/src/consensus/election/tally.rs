@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::timeouts::{RaftTimeouts, is_slower};
-use crate::consensus::quorum::Quorum;
+use crate::consensus::{
+    quorum::Quorum,
+    timeouts::{RaftTimeouts, is_slower},
+};
 
 pub(super) struct PreVoteTally<'q> {
     quorum: &'q Quorum,

@@ -31,8 +31,8 @@ use self::{
     voter_clocks::VoterClocks,
 };
 use super::{
-    election::timeouts::{RaftTimeouts, SharedTimeouts},
     quorum::Quorum,
+    timeouts::{RaftTimeouts, SharedTimeouts},
 };
 use crate::{
     runtime::{

@@ -8,7 +8,7 @@ use std::{collections::HashMap, time::Duration};
 
 use parking_lot::Mutex;
 
-use crate::consensus::{election::timeouts::RaftTimeouts, quorum::Quorum};
+use crate::consensus::{quorum::Quorum, timeouts::RaftTimeouts};
 
 /// Long enough to detect a dead connection, replace it, and see the new one carry data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -49,7 +49,7 @@ use self::{
     thread::{Syncer, Write},
 };
 use super::{
-    proposer::spans::SpanHandle,
+    spans::SpanHandle,
     types::{Entry, LogId, Types, Vote, entry_from, log_id_from, vote_from, watched},
 };
 use crate::{

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Inner, OWNER_SHARD, QUEUE, tail::Tail};
 use crate::{
     consensus::{
-        proposer::spans::SpanHandle,
+        spans::SpanHandle,
         types::{Entry, LogId, Types, Vote, entry_to, log_id_to, vote_to, watched},
     },
     runtime::events::Events,

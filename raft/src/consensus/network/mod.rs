@@ -46,13 +46,13 @@ use tonic::{Code, Status};
 
 use self::piggyback::{ShardActivity, piggyback};
 use super::{
-    election::timeouts::RaftTimeouts,
     leadership::{LeaderClock, replication_monitor::ReplicationMonitor},
     log::pins::LogPins,
     majority_hash::MajorityHash,
     proposer::waves::ShardWaves,
     snapshot::SnapshotError,
     state_machine::SnapshotData,
+    timeouts::RaftTimeouts,
     types::{
         LogId, Types, Vote, entry_to, log_id_from, log_id_to, vote_from, vote_to, vote_to_adopt,
     },

@@ -10,7 +10,6 @@ pub(crate) mod fetch_delay;
 pub(crate) mod lanes;
 mod pacer;
 pub(crate) mod queue;
-pub(crate) mod spans;
 pub(crate) mod waves;
 
 use std::{sync::Arc, time::Duration};
@@ -30,13 +29,13 @@ use self::{
         CommandQueue, CutOffSignal, MANY_COMMANDS, Outcomes, PendingProposal, ProposalBatch,
         fail_all, respond_each,
     },
-    spans::{EntrySpans, SpanHandle},
     waves::{ShardWaves, WavePermit},
 };
 use super::{
     RaftHandle,
     gather::Gather,
     leadership::LeaderClock,
+    spans::{EntrySpans, SpanHandle},
     types::{self, Types},
 };
 use crate::{error::WriteError, runtime::task::Tasks};

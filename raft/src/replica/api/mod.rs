@@ -20,7 +20,7 @@ use holdfast_proto::{
 use tokio::sync::watch;
 
 use super::{
-    LEADER_WAIT_MAX, RETRY_PAUSE, Throttles,
+    LEADER_WAIT_MAX, RETRY_PAUSE, TaskScheduler, Throttles,
     admission::{LocalProposer, quota::QuotaGate},
     beat::ShardBeats,
     divergence::DivergenceCheck,
@@ -34,10 +34,11 @@ use super::{
 use crate::{
     consensus::{
         RaftHandle,
-        election::{campaign::Campaign, timeouts::RaftTimeouts},
+        election::campaign::Campaign,
         leadership::{Leader, LeaderClock},
         log::ShardLog,
         read_index::{ReadRounds, leader_proof::LeaderProof},
+        timeouts::RaftTimeouts,
         types::log_id_to,
     },
     runtime::{
@@ -84,6 +85,7 @@ pub struct Replica {
     proposer: Arc<LocalProposer>,
     forwarder: Forwarder,
     throttles: Arc<Throttles>,
+    scheduler: Arc<TaskScheduler>,
     proof: Arc<LeaderProof>,
     read_rounds: ReadRounds,
     snapshots: IncomingSnapshots,
@@ -592,7 +594,7 @@ impl Replica {
     /// Returns the ID of its latest membership entry.
     pub(crate) async fn stop_for_deletion(&self) -> io::Result<Option<peer::LogId>> {
         self.service.closed().cancel();
-        self.throttles.scheduler.remove(&self.background);
+        self.scheduler.remove(&self.background);
         self.service.forget_loss();
         // Without a flush, which a full disk would block. The log has all that it would save.
         self.stop().await;
@@ -692,7 +694,7 @@ impl Replica {
     }
 
     /// Returns what a writer for a shard without a local replica shares with this one.
-    pub(super) fn forwarding(&self) -> (&Forwarder, &Arc<Throttles>) {
+    pub(crate) fn forwarding(&self) -> (&Forwarder, &Arc<Throttles>) {
         (&self.forwarder, &self.throttles)
     }
 }

@@ -1,8 +1,7 @@
-//! Reports the shard's leader and transfers leadership. `watcher` publishes each change, and `outage`
-//! measures the time without a leader.
+//! Reports the shard's leader and transfers leadership. `replica::watcher` publishes each change, and
+//! `outage` measures the time without a leader.
 
 pub(crate) mod outage;
-pub(crate) mod watcher;
 
 use std::{
     cmp::Reverse,
@@ -20,11 +19,9 @@ use tokio::sync::watch;
 use self::outage::OutageTracker;
 use super::group::RaftGroup;
 use crate::consensus::{
-    election::{
-        campaign::Campaign,
-        timeouts::{RaftTimeouts, is_slower},
-    },
+    election::campaign::Campaign,
     leadership::{Leader, LeaderClock},
+    timeouts::{RaftTimeouts, is_slower},
     types::LogId,
 };
 
@@ -34,16 +31,16 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(15);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Leadership {
-    group: Arc<RaftGroup>,
-    leader_clock: Arc<LeaderClock>,
-    campaign: Arc<Campaign>,
-    leader: watch::Sender<Option<Leader>>,
+    pub(super) group: Arc<RaftGroup>,
+    pub(super) leader_clock: Arc<LeaderClock>,
+    pub(super) campaign: Arc<Campaign>,
+    pub(super) leader: watch::Sender<Option<Leader>>,
     /// The term that this node leads, once it has applied all earlier entries.
     leads: watch::Sender<Option<u64>>,
     /// That term plus one, or 0. Hits ask for it, and must not contend for the channel's lock.
     leads_word: AtomicU64,
     /// The `Role` as of the last change that Raft reported.
-    role: AtomicI32,
+    pub(super) role: AtomicI32,
     pub(super) outage: OutageTracker,
 }
 
@@ -91,7 +88,7 @@ impl Leadership {
         self.leads_word.load(Ordering::Acquire).checked_sub(1)
     }
 
-    fn set_leads(&self, term: Option<u64>) {
+    pub(super) fn set_leads(&self, term: Option<u64>) {
         // The store is under the channel's lock, so that no watcher sees the two disagree.
         self.leads.send_modify(|leads| {
             let word = term.map_or(0, |term| term + 1);

@@ -30,7 +30,7 @@ pub(crate) struct OutageTracker {
 
 /// Whom a replica is in contact with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Contact {
+pub(crate) enum Contact {
     Leader,
     /// No leader, but enough voters to elect one, however slowly.
     Quorum,
@@ -67,7 +67,7 @@ impl OutageTracker {
 
     /// Records whether there is a leader. Because of the pre-vote, a higher term means that a
     /// candidate has reached a quorum, so it gets `election` to win.
-    pub(super) fn observe(&self, now: Duration, contact: Contact, term: u64, election: Duration) {
+    pub(crate) fn observe(&self, now: Duration, contact: Contact, term: u64, election: Duration) {
         let has_leader = contact == Contact::Leader;
         let mut last = self.last.lock();
         let step = now.saturating_sub(last.at).min(STEP_MAX);

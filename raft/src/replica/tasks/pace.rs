@@ -7,9 +7,9 @@ use holdfast_proto::peer::command::Op;
 
 use crate::{
     consensus::{
-        election::timeouts::{RaftTimeouts, TimeoutTuner},
         leadership::LeaderClock,
         quorum::Quorum,
+        timeouts::{RaftTimeouts, TimeoutTuner},
     },
     replica::{Wiring, admission::LocalProposer, group::RaftGroup, leader::Leadership},
     runtime::task::every,

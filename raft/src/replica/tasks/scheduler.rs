@@ -24,7 +24,8 @@ use crate::{
         admission::{LocalProposer, quota::QuotaGate},
         beat::ShardBeats,
         divergence::DivergenceCheck,
-        leader::{Leadership, watcher::LeaderWatcher},
+        leader::Leadership,
+        watcher::LeaderWatcher,
     },
     runtime::task::every,
     state::State,
@@ -68,7 +69,7 @@ impl TaskScheduler {
         replicas.retain(|known| !std::ptr::eq(known.as_ptr(), replica));
     }
 
-    async fn run(&self) {
+    async fn run(self: Arc<Self>) {
         let mut every = every(VISIT_EVERY);
         let mut visits = 0u32;
         loop {
@@ -122,17 +123,11 @@ impl ReplicaTasks {
             ticker,
             divergence,
         });
-        let throttles = &wiring.parts.throttles;
-        throttles
-            .scheduler
-            .replicas
-            .lock()
-            .push(Arc::downgrade(&this));
+        let scheduler = &wiring.parts.scheduler;
+        scheduler.replicas.lock().push(Arc::downgrade(&this));
         // Every node has shard 0, so it runs what a node needs once.
         if wiring.parts.shard == 0 {
-            wiring.spawn("replica.schedule", throttles, |it| async move {
-                it.scheduler.run().await
-            });
+            wiring.spawn("replica.schedule", scheduler, TaskScheduler::run);
             let timeouts = Arc::new(TimeoutTask::new(wiring, proposer));
             wiring.spawn("replica.pace", &timeouts, TimeoutTask::run);
         }

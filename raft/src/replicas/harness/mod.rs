@@ -100,7 +100,7 @@ impl Replicas {
                 replica.run_background_tasks().await;
             }
             if let Some(opened) = self.local.opened().filter(|_| self.is_placed()) {
-                opened.routes.reports().poll_once(&opened.routes).await;
+                opened.routes.poll_once().await;
             }
             // A sync also writes the pending commit indexes.
             self.log.measure().await

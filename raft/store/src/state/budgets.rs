@@ -1,5 +1,7 @@
 //! The memory budgets that the states of a node's shards share.
 
+use std::sync::Arc;
+
 use holdfast_proto::ShardId;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -10,7 +12,7 @@ use crate::storage::MemoryBudget;
 const LOAD_BYTES: usize = 8 << 20;
 
 pub struct SharedBudgets {
-    pub(super) history: HistoryBudget,
+    pub(super) history: Arc<HistoryBudget>,
     /// One lock for each shard that may load at the same time.
     loads: Box<[Mutex<()>]>,
 }
@@ -19,7 +21,7 @@ impl SharedBudgets {
     pub fn new(budget: &MemoryBudget) -> Self {
         let loads = (budget.disk_reads / LOAD_BYTES).max(1);
         Self {
-            history: HistoryBudget::new(budget.watch_history),
+            history: Arc::new(HistoryBudget::new(budget.watch_history)),
             loads: (0..loads).map(|_| Mutex::default()).collect(),
         }
     }

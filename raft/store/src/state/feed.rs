@@ -18,7 +18,7 @@ use holdfast_proto::{Key, Revision, Scope, peer::EntryRecord, timeline::Millis, 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{budgets::SharedBudgets, memory::Entry, read::view::View};
+use super::{memory::Entry, read::view::View};
 
 /// The size at which a part is closed. A part is dropped as a whole, and a reader keeps it alive.
 const PART_BYTES: usize = 256 << 10;
@@ -83,7 +83,7 @@ pub struct Compacted {
 
 pub(super) struct Feed {
     history: Arc<Mutex<FeedHistory>>,
-    budgets: Arc<SharedBudgets>,
+    budget: Arc<HistoryBudget>,
     position: watch::Sender<FeedPosition>,
 }
 
@@ -108,14 +108,14 @@ struct FeedHistory {
 
 impl Feed {
     /// Creates the feed of a state at revision `at`.
-    pub(super) fn new(at: Revision, budgets: Arc<SharedBudgets>) -> Self {
+    pub(super) fn new(at: Revision, budget: Arc<HistoryBudget>) -> Self {
         let position = FeedPosition {
             newest: at,
             restarts: 0,
         };
         Self {
             history: Arc::new(Mutex::new(FeedHistory::from(at))),
-            budgets,
+            budget,
             position: watch::Sender::new(position),
         }
     }
@@ -125,16 +125,14 @@ impl Feed {
         let Some(newest) = changes.last().map(|change| change.revision) else {
             return;
         };
-        self.budgets
-            .history
-            .add(&self.history, Part::split(changes));
+        self.budget.add(&self.history, Part::split(changes));
         self.position
             .send_modify(|position| position.newest = newest);
     }
 
     /// Discards the history because a snapshot replaced the state.
     pub(super) fn restart(&self, at: Revision) {
-        self.budgets.history.clear(&self.history, at);
+        self.budget.clear(&self.history, at);
         self.position.send_modify(|position| {
             position.newest = at;
             position.restarts += 1;
@@ -343,14 +341,6 @@ impl std::fmt::Debug for KeyChange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::MemoryBudget;
-
-    fn budgets(watch_history: usize) -> Arc<SharedBudgets> {
-        Arc::new(SharedBudgets::new(&MemoryBudget {
-            watch_history,
-            ..MemoryBudget::default()
-        }))
-    }
 
     fn append(feed: &Feed, revision: Revision) {
         feed.append(vec![Change {
@@ -367,19 +357,19 @@ mod tests {
     #[test]
     fn feeds_share_one_budget_and_lose_the_oldest_part_first() {
         let part = size_of::<Change>() + PART_OVERHEAD_BYTES;
-        let budgets = budgets(3 * part);
-        let [one, other] = [0, 0].map(|at| Feed::new(at, budgets.clone()));
+        let budget = Arc::new(HistoryBudget::new(3 * part));
+        let [one, other] = [0, 0].map(|at| Feed::new(at, budget.clone()));
         append(&one, 1);
         append(&other, 1);
         append(&one, 2);
         append(&other, 2);
-        assert_eq!(budgets.history_bytes(), 3 * part);
+        assert_eq!(budget.used(), 3 * part);
         assert_eq!(one.after(0).unwrap_err(), Compacted { oldest: 1 });
         assert!(one.after(1).unwrap().is_some());
         assert!(other.after(0).unwrap().is_some());
 
         other.restart(9);
-        assert_eq!(budgets.history_bytes(), part);
+        assert_eq!(budget.used(), part);
         append(&other, 10);
         append(&other, 11);
         append(&other, 12);
@@ -390,7 +380,7 @@ mod tests {
 
     #[test]
     fn newest_batch_is_retained_beyond_the_budget() {
-        let feed = Feed::new(0, budgets(1));
+        let feed = Feed::new(0, Arc::new(HistoryBudget::new(1)));
         append(&feed, 1);
         append(&feed, 2);
         assert_eq!(feed.after(0).unwrap_err(), Compacted { oldest: 1 });

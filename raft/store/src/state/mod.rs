@@ -30,6 +30,7 @@ mod removals;
 pub mod reshard;
 mod rules;
 mod sequence;
+mod settle;
 #[cfg(test)]
 mod tests;
 pub mod txn;
@@ -56,6 +57,11 @@ use holdfast_runtime::seq_cell::{SeqCell, Words};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::{
+    apply::writer::Writer, barriers::Barriers, closed::ClosedStore, discard::DiscardedStore,
+    diverged::UnusableMark, feed::Feed, leases::Leases, memory::Memory, removals::Removals,
+    sequence::TxnSequence, write::applied_of,
+};
 pub use self::{
     apply::{deferral, placement as shard_map},
     barriers::BarrierCount,
@@ -71,18 +77,6 @@ pub use self::{
         view::View,
     },
     write::InstallMode,
-};
-use self::{
-    barriers::Barriers,
-    closed::ClosedStore,
-    discard::DiscardedStore,
-    diverged::UnusableMark,
-    feed::Feed,
-    leases::Leases,
-    memory::Memory,
-    removals::Removals,
-    sequence::TxnSequence,
-    write::{Writer, applied_of},
 };
 use crate::storage::{StateStore, Stores};
 
@@ -307,7 +301,7 @@ impl State {
             held: watch::Sender::new(mark.is_some()),
             unusable: Arc::new(AtomicBool::new(mark.is_some())),
             discarded: AtomicBool::new(is_discarded),
-            feed: Feed::new(applied.revision, budgets.clone()),
+            feed: Feed::new(applied.revision, budgets.history.clone()),
             budgets,
             due_behind: AtomicU64::new(FOREVER),
             usage_totals: Default::default(),

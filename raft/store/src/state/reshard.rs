@@ -18,12 +18,12 @@ use super::{
     apply::{
         batch::{ApplyBatch, ResidentEntries},
         clients::ClientTable,
+        writer::Writer,
     },
     barriers::Barriers,
     hash,
     read::read_joined,
     record::{self, BadRecord},
-    write::Writer,
 };
 use crate::storage::{Family, StateBatch, StateStore, invalid_data};
 

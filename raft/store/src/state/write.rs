@@ -8,27 +8,20 @@ use std::{
 };
 
 use holdfast_proto::{
-    Revision, feature_level,
+    Revision,
     peer::{AppliedRecord, StateHash},
 };
 use parking_lot::MutexGuard;
 
 use super::{
-    Applied, Generation, PublishedState, State,
-    apply::{clients::ClientTable, error::ApplyError},
-    hash::{self, HashSum},
-    record::{self},
+    Applied, Generation, State,
+    apply::writer::{Writer, decoded},
+    record,
 };
 use crate::storage::{Family, StateBatch, StateStore, invalid_data};
 
 /// Hashes kept for comparison with peers that are ahead or behind.
 const HASHES_KEPT: usize = 64;
-
-/// The data that only apply and snapshot installation change.
-pub(super) struct Writer {
-    pub(super) published: PublishedState,
-    pub(super) clients: ClientTable,
-}
 
 /// Whether a snapshot advances a state, or replaces a diverged or discarded one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,7 +130,7 @@ impl State {
     /// Returns the hash that `apply` maintains, and the one computed from the stored records.
     #[cfg(holdfast_sim)]
     pub fn maintained_and_stored_hash(&self) -> io::Result<(u64, u64)> {
-        let stored = HashSum::of(self.generation.load().store.as_ref())?;
+        let stored = super::hash::HashSum::of(self.generation.load().store.as_ref())?;
         Ok((self.applied_record().hash_sum, stored.0))
     }
 
@@ -159,29 +152,6 @@ impl State {
     }
 }
 
-impl Writer {
-    pub(super) fn load(store: &dyn StateStore) -> io::Result<Self> {
-        let mut applied = decoded(store.get(Family::System, record::APPLIED)?)?;
-        if applied.feature_level > feature_level::LATEST {
-            return Err(io::Error::other(ApplyError::FeatureLevel {
-                level: applied.feature_level,
-            }));
-        }
-        // The stored sum follows another version's definition.
-        if applied.hash_version != hash::VERSION {
-            applied.hash_sum = HashSum::of(store)?.0;
-        }
-        let roster = record::decode_optional("roster", store.get(Family::System, record::ROSTER)?)?;
-        Ok(Self {
-            published: PublishedState {
-                applied: Arc::new(applied),
-                roster: roster.map(Arc::new),
-            },
-            clients: ClientTable::load(store)?,
-        })
-    }
-}
-
 pub(super) fn applied_of(record: &AppliedRecord) -> Applied {
     Applied {
         index: record.last_applied.map_or(0, |log_id| log_id.index),
@@ -189,8 +159,4 @@ pub(super) fn applied_of(record: &AppliedRecord) -> Applied {
         log_time: record.log_time_ms,
         pace: record.pace.unwrap_or_default(),
     }
-}
-
-fn decoded(applied: Option<bytes::Bytes>) -> io::Result<AppliedRecord> {
-    Ok(record::decode_optional("applied", applied)?.unwrap_or_default())
 }

@@ -14,16 +14,15 @@ const IMPORTED: [&str; 3] = ["runtime", "state", "storage"];
 
 /// Siblings are compared at the top of a crate, and within each top-level module.
 const DEPTH_MAX: usize = 2;
-/// With fewer dependencies between the siblings in `node`, the scan is broken.
-const SIBLING_DEPENDENCIES_MIN: usize = 500;
+/// With fewer dependencies between the siblings in all crates, the scan is broken.
+const SIBLING_DEPENDENCIES_MIN: usize = 700;
 
 #[test]
 fn crates_depend_only_on_those_below_them_in_the_map() {
     let map = Source::read("docs/dev/architecture.md");
     let rows = map.text.lines().filter(|line| line.starts_with("| [`"));
     let order: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
-    let mut members = BTreeSet::from_iter(crates());
-    members.retain(|member| member != "client" && member != "tests");
+    let members = server_crates();
     let listed = BTreeSet::from_iter(order.iter().map(|name| name.to_string()));
     assert_eq!(listed, members, "the map must list every crate");
 
@@ -39,10 +38,10 @@ fn crates_depend_only_on_those_below_them_in_the_map() {
 }
 
 #[test]
-fn sibling_modules_of_the_node_form_no_cycle() {
+fn sibling_modules_of_the_server_form_no_cycle() {
     let sources = sources();
     let mut edges = BTreeSet::new();
-    for directory in crates().iter().filter(|name| name.starts_with("node")) {
+    for directory in server_crates() {
         for (from, to) in module_dependencies(&format!("{directory}/src/"), &sources) {
             let first_difference = from.iter().zip(&to).position(|(one, other)| one != other);
             if let Some(depth) = first_difference.filter(|depth| *depth < DEPTH_MAX) {
@@ -113,6 +112,13 @@ fn modules_depend_only_on_lower_layers() {
             violations,
         );
     }
+}
+
+/// Leaves out the tests, and the client, whose request builders and `Client` name each other.
+fn server_crates() -> BTreeSet<String> {
+    let mut members = BTreeSet::from_iter(crates());
+    members.retain(|member| member != "client" && member != "tests");
+    members
 }
 
 /// Returns the edges that lie on a cycle, or on a path between two cycles.

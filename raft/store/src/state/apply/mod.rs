@@ -18,6 +18,7 @@ pub mod placement;
 mod tag_index;
 mod txn;
 mod upstreams;
+pub(super) mod writer;
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -44,6 +45,7 @@ use self::{
     error::ApplyError,
     fence::Overtaken,
     inline::LIGHT_COMMANDS,
+    writer::Writer,
 };
 use super::{
     Committed, CommittedPayload, State,
@@ -53,7 +55,6 @@ use super::{
     record::{FORMAT, needs_refiling},
     rules::ApplyRule,
     txn::records::{at, may_set, may_touch},
-    write::Writer,
 };
 
 /// Hashes are compared at multiples of this index, so that replicas need to keep few.

@@ -22,7 +22,6 @@
 //! [`Settle`]: holdfast_proto::peer::Settle
 
 mod prefixes;
-mod settle;
 mod tags;
 
 use std::{
@@ -125,7 +124,7 @@ pub(super) fn count_max(scope: &Scope, feature_level: u32) -> usize {
 }
 
 /// Estimates the memory of a scope's barrier.
-fn size_bytes(scope: &Scope) -> usize {
+pub(super) fn size_bytes(scope: &Scope) -> usize {
     match scope {
         Scope::All => BARRIER_BYTES,
         Scope::Prefix(prefix) => BARRIER_BYTES + prefix.len(),
@@ -232,7 +231,7 @@ impl Barriers {
     }
 
     /// Returns the estimated memory of all barriers.
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
     }
 

@@ -11,7 +11,7 @@ use holdfast_proto::{
     verdict::Condition,
 };
 
-use super::CAUGHT_UP_ENTRIES;
+use super::caught_up::CAUGHT_UP_ENTRIES;
 use crate::{
     cluster::{
         local::{LocalNode, OpenReplicas},
@@ -25,7 +25,7 @@ const STUCK_AFTER: Duration = Duration::from_secs(3);
 /// A follower that the leader has not heard from for this long is unresponsive.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// Syncs this slow are reported, because acknowledgements and elections wait for them.
-pub(super) const SLOW_SYNC: Duration = Duration::from_millis(500);
+pub(crate) const SLOW_SYNC: Duration = Duration::from_millis(500);
 const FULL_PERMILLE: u32 = 1000;
 
 /// Describes this node's own problems.
@@ -123,7 +123,7 @@ pub(crate) fn is_joining(local: &LocalNode) -> bool {
 }
 
 /// Returns whether this node serves the reads of some shard in failover mode.
-pub(super) fn in_failover(local: &LocalNode) -> bool {
+pub(crate) fn in_failover(local: &LocalNode) -> bool {
     let Some(after) = *local.failover_after().lock() else {
         return false;
     };

@@ -19,14 +19,18 @@ use holdfast_proto::{
 use openraft::type_config::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::Notify;
 
-use super::{Leadership, outage::Contact};
+use super::{
+    Wiring,
+    admission::LocalProposer,
+    leader::{Leadership, outage::Contact},
+    service::ServiceState,
+};
 use crate::{
     consensus::{
         leadership::Leader,
         quorum::Quorum,
         read_index::{ReadRounds, leader_proof::LeaderProof},
     },
-    replica::{Wiring, admission::LocalProposer, service::ServiceState},
     runtime::{clock::millis, events::Events},
     state::State,
 };

@@ -8,10 +8,7 @@ use holdfast_proto::{
     peer::{ReportRequest, ReportResponse, ShardMap, ShardReport},
 };
 
-use super::{
-    health::is_behind,
-    status::{REPORT_TIMEOUT, request_report},
-};
+use super::{REPORT_TIMEOUT, health::is_behind, request_report};
 use crate::{
     cluster::local::{LocalNode, OpenReplicas},
     storage::copies::HolderCount,
@@ -43,7 +40,7 @@ pub(crate) async fn count_others(local: &LocalNode) -> HolderCount {
 
 /// Returns true if a member reports that it has caught up with each of its shards, other than those that
 /// are moving to it.
-pub(super) async fn has_its_shards(opened: &OpenReplicas, member: u64) -> bool {
+pub(crate) async fn has_its_shards(opened: &OpenReplicas, member: u64) -> bool {
     let (peers, first) = (&opened.peers, opened.routes.first());
     let held = opened.routes.held();
     let applied = held.iter().map(|it| (it.shard(), it.applied().index));

@@ -11,16 +11,14 @@ use holdfast_proto::{
     timeline::{self, FOREVER, Millis},
 };
 
-use super::{revision, size_bytes};
-use crate::{
-    state::{
-        Generation, OldBarrier, State,
-        read::{after, read_record},
-        record::{self, DueKind},
-        usage::RowKind,
-    },
-    storage::Family,
+use super::{
+    Generation, OldBarrier, State,
+    barriers::{revision, size_bytes},
+    read::{after, read_record},
+    record::{self, DueKind},
+    usage::RowKind,
 };
+use crate::storage::Family;
 
 /// The rows read for one page.
 const PAGE_ROWS: usize = 4_096;
