@@ -1,4 +1,4 @@
-//! What the front ends that speak HTTP share: gRPC, REST, the admin port and the proxy.
+//! The code that the HTTP front ends share: gRPC, REST, the admin port and the proxy.
 //!
 //! `layer` admits a request before its body is read, and holds its capacity until the last byte of its response is
 //! sent. `hosts` and `browser` keep web pages away from a node without authentication. The other modules parse and

@@ -1,4 +1,4 @@
-//! What happens around every client request, whatever its protocol.
+//! The steps around every client request, whatever its protocol.
 //!
 //! An `Admission` identifies the client, charges its rate limit, checks its permissions and records
 //! the outcome. A request that has to wait also gets an [`Operation`], which holds its capacity and

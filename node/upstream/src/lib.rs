@@ -152,7 +152,7 @@ pub trait Source: fmt::Debug + Send + Sync {
     }
 }
 
-/// What a source knows about changes to its values.
+/// A source's knowledge of changes to its values.
 pub trait SourceChanges: Send + Sync {
     /// Streams what changes at the upstream, or returns `None` if it has no notifications.
     /// The stream manages its own connection.
