@@ -57,16 +57,6 @@ def test_unknown_status_is_not_reused(api, ports):
         assert [response[::2] for response in responses] == [(299, b"%d" % number) for number in range(12)]
 
 
-def test_private_outage_page_is_neither_shared_nor_fetched_again(start, own_api):
-    ports = [node.proxy_port for node in start({"url": own_api.url}, nodes=3, policy_defaults={"error_ttl": "1min"})]
-    own_api.routes["/busy"] = (503, {"Set-Cookie": "id=1", "Retry-After": "60"}, b"for one")
-    assert call(ports[0], "/busy").body == b"for one"
-    for port in ports:
-        response = call(port, "/busy")
-        assert (response.status, response.headers["Set-Cookie"]) == (503, None)
-    assert len(own_api.seen("/busy")) == 1
-
-
 def test_named_parameter_passes_through(api, port):
     api.routes["/v1/keyed"] = lambda request: (
         200,

@@ -61,29 +61,6 @@ def test_responses_survive_an_outage_and_a_restart(start, own_api, stack, fallba
         assert "Set-Cookie" not in response.headers
 
 
-@pytest.mark.parametrize("name", ["no-cache", "redirect", *RESTRICTED])
-def test_working_origin_answers_every_read(api, ports, name):
-    status, headers = (PUBLIC | RESTRICTED)[name]
-    api.routes[f"/each/{name}"] = numbered(status, headers)
-    for number, port in enumerate(ports * 2):
-        response = call(port, f"/each/{name}")
-        assert (response.body, response.headers["Set-Cookie"]) == (b"%d" % number, headers.get("Set-Cookie"))
-        time.sleep(0.4)
-    time.sleep(1.5)
-    assert len(api.seen(f"/each/{name}")) == 6
-
-
-@pytest.mark.parametrize("name", ["s-maxage", "short-window", "absent"])
-def test_expired_response_waits_for_a_slow_origin(api, port, name):
-    status, headers = PUBLIC[name]
-    api.routes[f"/expired/{name}"] = (status, headers, b"old")
-    assert call(port, f"/expired/{name}").body == b"old"
-    # The read causes one refresh ahead.
-    time.sleep(5)
-    api.routes[f"/expired/{name}"] = lambda _: time.sleep(0.5) or (200, {}, b"new")
-    assert call(port, f"/expired/{name}").body == b"new"
-
-
 def test_copy_follows_the_origin_at_a_bounded_rate(api, nodes, port):
     for path in ("/copy", "/slow-copy"):
         api.routes[path] = numbered(200, {"Cache-Control": "no-store"})
@@ -167,19 +144,6 @@ def test_working_origins_other_status_is_relayed(api, ports, status):
     assert [call(port, f"/moved/{status}").status for port in ports * 2] == [status] * 6
     api.routes[f"/moved/{status}"] = DOWN
     assert call(ports[0], f"/moved/{status}").body == b"good"
-
-
-@pytest.mark.parametrize("control", ["no-cache", "no-store"])
-def test_recovery_ends_the_fallback_within_error_ttl(api, nodes, port, control):
-    path = f"/recovered/{control}"
-    api.routes[path] = (200, {"Cache-Control": control}, b"old")
-    call(port, path)
-    until(lambda: has_entry(nodes[0], path))
-    api.routes[path] = DOWN
-    until(lambda: call(port, path).body == b"old" and len(api.seen(path)) > 6)
-    api.routes[path] = lambda _: time.sleep(0.3) or (200, {"Cache-Control": control}, b"new")
-    time.sleep(1.1)
-    assert call(port, path).body == b"new"
 
 
 def test_no_cache_response_is_rewritten_at_a_bounded_rate(api, port):

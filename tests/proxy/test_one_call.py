@@ -39,14 +39,6 @@ def open_response(stack, port, path):
     return connection.getresponse()
 
 
-def test_slow_response_is_shared_and_stored(api, ports):
-    api.routes["/report"] = after(SLOW, (200, FRESH, b"report"))
-    with ThreadPoolExecutor(9) as pool:
-        assert {response.body for response in pool.map(lambda port: call(port, "/report"), ports * 3)} == {b"report"}
-    until(lambda: cached(ports[0], "/report").status == 200)
-    assert len(api.seen("/report")) == 1
-
-
 def test_late_response_replaces_the_one_that_its_reader_left_with(api, port, stack):
     api.routes["/list"] = (200, {"Cache-Control": "no-cache"}, b"old")
     stored(port, "/list")
@@ -80,14 +72,6 @@ def test_call_outlives_its_caller(api, port):
         until(lambda: api.seen("/left"))
     until(lambda: cached(port, "/left").status == 200)
     assert len(api.seen("/left")) == 1
-
-
-@pytest.mark.parametrize("control", ["no-store", None])
-def test_slow_poll_loses_no_message(api, port, control):
-    path, numbers = f"/queue/{control}", itertools.count()
-    headers = {"Cache-Control": control} if control else {}
-    api.routes[path] = lambda _: time.sleep(SLOW) or (200, headers, b"%d" % next(numbers))
-    assert [call(port, path).body for _ in range(2)] == [b"0", b"1"]
 
 
 def test_stream_arrives_at_once_and_survives_a_leader_transfer(start, own_api, stack):
@@ -267,25 +251,6 @@ def test_head_stays_a_head_and_survives_an_outage(api, port):
     assert call(port, "/link").status == 503
 
 
-def test_head_gets_the_newer_of_its_two_stored_responses(api, port):
-    def publish(version, control):
-        api.routes["/release"] = (200, {"Cache-Control": control, "X-Version": version}, b"download")
-
-    def head():
-        return call(port, "/release", "HEAD").headers["X-Version"]
-
-    publish("1", "max-age=600")
-    assert head() == "1"
-    time.sleep(1)
-    publish("2", "max-age=1")
-    assert call(port, "/release").status == 200
-    assert head() == "2"
-    # Now only the first response is fresh.
-    api.routes["/release"] = after(0.5, api.routes["/release"])
-    time.sleep(2.5)
-    assert head() == "2"
-
-
 def test_head_does_not_return_to_an_older_response_to_get(api, port):
     api.routes["/nightly"] = (200, FRESH | {"X-Version": "1"}, b"download")
     assert stored(port, "/nightly").status == 200
@@ -416,14 +381,6 @@ def test_commit_of_an_earlier_call_keeps_no_reader_from_a_later_one(start, own_a
     assert [read.result().body for read in (later, joined)] == [b"later", b"later"]
 
 
-def test_readers_of_a_no_cache_response_make_few_calls(api, ports):
-    api.routes["/busy"] = after(0.5, (200, {"Cache-Control": "no-cache"}, b"busy"))
-    stored(ports[0], "/busy")
-    with ThreadPoolExecutor(120) as pool:
-        assert {response.body for response in pool.map(lambda port: call(port, "/busy"), ports * 40)} == {b"busy"}
-    assert len(api.seen("/busy")) < 60
-
-
 def test_hung_endpoint_gets_only_its_share_of_the_timeout(start, own_api, stack):
     hung = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", own_api.url]
@@ -448,24 +405,6 @@ def test_known_long_poll_is_sent_to_one_endpoint(start, own_api):
     own_api.requests.clear()
     assert call(node.proxy_port, "/poll?since=2").body == b"message"
     assert len(own_api.requests) == 1
-
-
-def test_long_polls_do_not_wait_for_each_other(api, ports):
-    api.routes["/changes"] = after(SLOW, (200, {}, b"none"))
-    assert call(ports[0], "/changes?since=1").body == b"none"
-    # Sooner than a reader leaves a silent call.
-    together = threading.Barrier(len(ports), timeout=3)
-    api.routes["/changes"] = lambda _: (200, {"Cache-Control": "no-store"}, b"%d" % together.wait())
-    with ThreadPoolExecutor(len(ports)) as pool:
-        polls = pool.map(lambda port: call(port, "/changes?since=2"), ports)
-        assert {poll.body for poll in polls} == {b"0", b"1", b"2"}
-
-
-def test_wait_for_a_private_response_does_not_use_up_a_configured_timeout(start, own_api):
-    [node] = start({"url": own_api.url}, policy_defaults={"hard_timeout": "3s"})
-    own_api.routes["/me"] = after(2, (200, {"Cache-Control": "private"}, b"own"))
-    with ThreadPoolExecutor(3) as pool:
-        assert set(pool.map(lambda _: call(node.proxy_port, "/me").status, range(3))) == {200}
 
 
 def test_range_is_sent_if_the_whole_outlasts_a_configured_timeout(start, own_api):

@@ -88,16 +88,6 @@ def test_node_shares_an_unchanged_page(start: Start, own_api: Api, validator: di
     assert len(own_api.requests) <= CALLERS // 2
 
 
-def test_reader_behind_a_quota_gets_the_stored_response_at_once(start: Start, own_api: Api) -> None:
-    [node] = start({"url": own_api.url}, upstream={"rate_limit": "2/min", "burst": 1})
-    own_api.routes["/rates"] = (200, {}, b"1")
-    call(node.proxy_port, "/rates")
-    began = time.monotonic()
-    responses = [call(node.proxy_port, "/rates") for _ in range(10)]
-    assert time.monotonic() - began < 3
-    assert all(response.body == b"1" and "STALE" in response.headers["Cache-Status"] for response in responses)
-
-
 @pytest.mark.parametrize(("window", "expected"), [(None, b"new"), ("1h", b"old")])
 def test_read_after_an_invalidation_waits_unless_the_policy_sets_a_window(
     start: Start, own_api: Api, window: str | None, expected: bytes

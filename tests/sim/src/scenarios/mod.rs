@@ -17,6 +17,7 @@ mod pending_fills;
 mod placement;
 mod proxied_calls;
 mod proxy_setup;
+mod proxy_timing;
 mod rare_events;
 mod recovery;
 mod refreshes;
@@ -190,6 +191,17 @@ pub(crate) const ROUTINE: &[Scenario] = scenarios! {
     failed_read_is_not_repeated_by_the_leader => proxied_calls::failing_reads(),
     working_url_is_fetched_beside_a_hang => proxied_calls::beside_a_hang(),
     miss_takes_one_trip_to_a_distant_leader => proxied_calls::distant_leader(),
+    private_outage_page_is_neither_shared_nor_fetched_again => proxy_timing::private_outage_page(),
+    slow_response_is_shared_and_stored => proxy_timing::slow_response(),
+    readers_of_a_no_cache_response_make_few_calls => proxy_timing::busy_no_cache_response(),
+    slow_poll_loses_no_message => proxy_timing::slow_polls(),
+    long_polls_do_not_wait_for_each_other => proxy_timing::simultaneous_polls(),
+    wait_for_a_private_response_does_not_use_up_a_timeout => proxy_timing::wait_for_a_private_response(),
+    reader_behind_a_quota_gets_the_stored_response_at_once => proxy_timing::reader_behind_a_quota(),
+    working_origin_answers_every_read => proxy_timing::unreusable_responses(),
+    expired_response_waits_for_a_slow_origin => proxy_timing::expired_responses(),
+    recovery_ends_the_fallback_within_error_ttl => proxy_timing::recovery_of_the_origin(),
+    head_gets_the_newer_of_its_two_stored_responses => proxy_timing::head_with_two_responses(),
     wiped_voter_is_replaced_and_removed => rare_events::wiped_voter(),
     power_loss_discards_only_unacknowledged_writes => rare_events::unsynced_writes().await,
     move_is_cancelled_while_a_map_is_delayed => rare_events::cancelled_move(),
