@@ -70,7 +70,7 @@ class NodeWithoutQuorum(Node):
         return super()._answer(request, context)
 
 
-def test_a_stale_value_does_not_wait_for_the_lease(connect: Any) -> None:
+def test_a_stale_value_does_not_wait_for_the_lease(connect: Any, whole_attempts: None) -> None:
     with NodeWithoutQuorum(v1.STATE_STALE) as node:
         with connect(node.address, timeout=PATIENCE) as client:
             for _ in range(20):
