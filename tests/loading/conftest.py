@@ -2,7 +2,7 @@
 
 import pytest
 
-pytest.register_assert_rewrite("scenarios")
+pytest.register_assert_rewrite("scenarios", "near_scenarios", "near_reader")
 
 
 def pytest_addoption(parser):

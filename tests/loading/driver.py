@@ -1,11 +1,14 @@
-"""Runs a small program on one library, whose get-or-load calls and loaders a scenario controls.
+"""Runs a small program on one library, whose calls and loaders a scenario controls.
 
 A driver takes the endpoints as its arguments. It reads one JSON command a line, and prints one JSON event a line. It
 prints `{"event": "ready", "id": 0}` once it has started, and exits at the end of its input. Absent fields are unset.
 
+A client is created when it is first named, with default settings. If its name starts with `near`, its near cache is on.
+If it starts with `near-small`, that cache holds at most 65,536 bytes.
+
 | `op` | Fields besides `id` | Effect |
 |--|--|--|
-| `call` | `client`, `key` | Starts a call. A client is created with default settings when it is first named. |
+| `call` | `client`, `key` | Starts a call of get-or-load. |
 | | `ttl_ms`, `stale_ms`, `stale_if_error_ms`, `tags` | The call's options. `stale_ms` is `stale_while_revalidate`. |
 | | `lease_timeout_ms`, `deadline_ms` | The deadline is set in the language's usual way. Threads use `timeout`. |
 | | `released` | Uses `get_or_load`, whose loader returns only a value. Its `state` is not checked. |
@@ -18,6 +21,8 @@ prints `{"event": "ready", "id": 0}` once it has started, and exits at the end o
 | `cancel` | | Cancels the call. |
 | `write` | `client`, `key`, `kind` | Sends a `set` of "written", a `delete` or an `invalidate`. Its timeout is 2 s. |
 | | | The kind `tag` invalidates the tag in `key`, and `prefix` deletes that prefix. |
+| `get` | `client`, `key` | Starts a plain Get. |
+| `batch` | `client`, `keys` | Starts a batch of Gets. |
 | `collect` | | Collects garbage. |
 | `compare` | `client`, `key`, `rounds` | Times 1,000 Gets, then 1,000 get-or-loads, of a stored key in each round. |
 
@@ -27,6 +32,10 @@ prints `{"event": "ready", "id": 0}` once it has started, and exits at the end o
 | `aborted` | | That loader was cancelled, and has ended. |
 | `freed` | | That loader's error was freed. |
 | `result` | `state`, `value`, `size` | `fresh`, `stale`, `stale_on_error` or `not_found`, and the first 100 bytes. |
+| | | The state of a `get` can also be `miss`. |
+| | `near`, `verified_ms` | Whether the near cache served it, and how recently it was proven current, if at all. |
+| | | A `released` call has neither. |
+| | `results` | For a `batch`: the fields of a `get`'s result for each key, in order. |
 | | `error`, `cause` | `loader`, `failing`, `cancelled`, `deadline` or a message. `cause` may be `loader`. |
 | | `state` | `done` for a write, even if it failed. |
 | | `get`, `load` | The seconds that each round of `compare` took, as two lists. |
@@ -78,6 +87,11 @@ class Driver:
     def call(self, key: str, op: str = "call", client: str = "a", **options: object) -> Call:
         call = self.new_call()
         self.send(op, call.id, key=key, client=client, **options)
+        return call
+
+    def batch(self, keys: Sequence[str], client: str) -> Call:
+        call = self.new_call()
+        self.send("batch", call.id, keys=keys, client=client)
         return call
 
     def new_call(self) -> Call:

@@ -32,18 +32,20 @@ class Scenario:
     nodes: int
     #: The libraries are also tested against the previous release, which has other defaults.
     needs_current_server: bool
+    #: Uses the shared cluster whose nodes each hold only some shards.
+    needs_placement: bool
 
 
 TABLE = []
 
 
-def scenario(libraries=ALL, nodes=0, current_server=False, **variants):
+def scenario(libraries=ALL, nodes=0, current_server=False, placement=False, **variants):
     """Adds the function to the table, once for each variant, which is its second argument."""
 
     def add(function):
         runs = {f"{function.__name__}-{name}": partial(function, variant=it) for name, it in variants.items()}
         for name, run in (runs or {function.__name__: function}).items():
-            TABLE.append(Scenario(name, run, libraries, nodes, current_server))
+            TABLE.append(Scenario(name, run, libraries, nodes, current_server, placement))
 
     return add
 

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import copy
 import http.client
+import itertools
 import json
+import subprocess
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 import driver
 from driver import PATIENCE_SECONDS, Call, Driver
 from harness.holdfast import Node, cluster, under_test
+from harness.origin import Origin
 
 #: The lowest level with all that the libraries use.
 FEATURE_LEVEL = 20
@@ -23,7 +27,7 @@ QUIET_SECONDS = 1.5
 #: The default of every library.
 CLIENT_TIMEOUT_SECONDS = 5
 
-CONFIG = {
+CONFIG: dict[str, Any] = {
     "storage": {"engine": "memory"},
     "policy_defaults": {"placeholder": "placeholder", "error_ttl": "1m", "min_refresh_interval": "1ms"},
     "policies": [
@@ -36,11 +40,40 @@ CONFIG = {
 
 
 @contextmanager
-def started(directory: Path, nodes: int, shards: int = 1) -> Iterator[list[Node]]:
+def started(
+    directory: Path,
+    nodes: int,
+    shards: int = 1,
+    config: Mapping[str, object] = CONFIG,
+    cluster_keys: Mapping[str, object] | None = None,
+) -> Iterator[list[Node]]:
     """Yields the nodes of a new cluster, followers first."""
-    with cluster(under_test(), directory, CONFIG, nodes=nodes, shards=shards) as running:
+    with cluster(under_test(), directory, config, nodes=nodes, shards=shards, cluster_keys=cluster_keys) as running:
         until("the feature level has risen", lambda: all(_level(node) >= FEATURE_LEVEL for node in running))
         yield sorted(running, key=lambda node: node.metric("is_leader"))
+
+
+@contextmanager
+def started_with_origin(directory: Path) -> Iterator[list[Node]]:
+    """Yields a cluster that fetches the keys under `fetched/`. Each fetch returns a new value."""
+    numbers = itertools.count()
+    with Origin(lambda: b"%d" % next(numbers)).in_thread() as origin:
+        config = CONFIG | {
+            "upstreams": {"origin": {"http": {"url": f"http://127.0.0.1:{origin.port}/{{1}}"}}},
+            "policies": [*CONFIG["policies"], {"match": "fetched/*", "upstream": "origin", "ttl": "5s"}],
+        }
+        with started(directory, nodes=3, shards=2, config=config) as nodes:
+            yield nodes
+
+
+@contextmanager
+def started_with_placement(directory: Path) -> Iterator[list[Node]]:
+    """Yields a cluster in which no node holds every shard."""
+    config = CONFIG | {"storage": {"engine": "rocksdb"}}
+    shards = 5
+    with started(directory, nodes=4, shards=shards, config=config, cluster_keys={"replicas": 3}) as nodes:
+        until("each node has given up a shard", lambda: all(node.metric("replicas_held") < shards for node in nodes))
+        yield nodes
 
 
 class Scene:
@@ -75,9 +108,10 @@ class Scene:
     def calls(self, count: int, client: str = "a", **options: object) -> list[Call]:
         return [self.call(client, **options) for _ in range(count)]
 
-    def write(self, kind: str) -> None:
-        """Changes the key through the client "a", whether or not the cluster is available."""
-        assert self.app.call(self.tag if kind == "tag" else self.key, "write", kind=kind).result() == ("done", "")
+    def write(self, kind: str, client: str = "a") -> None:
+        """Changes the key through a client, whether or not the cluster is available."""
+        target = self.tag if kind == "tag" else self.key
+        assert self.app.call(target, "write", client, kind=kind).result() == ("done", "")
 
     def store_stale(self, value: str) -> None:
         self.store(value, "ttl=1ms&stale_while_revalidate=1h")
@@ -136,6 +170,10 @@ class Scene:
     def store(self, value: str, query: str = "") -> None:
         self._write("PUT", f"/v1/kv/{self.key}?{query}", value)
 
+    def try_store(self, value: str) -> bool:
+        """Returns whether the first node has acknowledged the write. Other nodes may not have it yet."""
+        return _request(self.nodes[0], "PUT", f"/v1/kv/{self.key}", value)[0] // 100 == 2
+
     def delete(self) -> None:
         self._write("DELETE", f"/v1/kv/{self.key}", "")
 
@@ -148,6 +186,12 @@ class Scene:
             status, state, body = _request(node, "GET", f"/v1/kv/{self.key}", "")
             assert status in (200, 404), body
         return state.lower(), body if status == 200 else ""
+
+    def inspect(self) -> Any:
+        """Returns the output of `holdfast inspect`, which does not count as a read."""
+        endpoint = f"127.0.0.1:{self.nodes[0].client_port}"
+        command = [under_test("holdfast"), "--endpoints", endpoint, "inspect", self.key, "-o", "json"]
+        return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=PATIENCE_SECONDS).stdout)
 
     def await_stored(self, state: str, value: str = "") -> None:
         until(f"the key is {state} with {value!r}", lambda: self.stored() == (state, value))

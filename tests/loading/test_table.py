@@ -7,9 +7,10 @@ The scenarios mostly wait, so the selected ones run side by side, and each test 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
+import near_scenarios  # noqa: F401
 import pytest
 from scenarios import TABLE, Scenario
-from scene import Scene, started
+from scene import Scene, started, started_with_origin, started_with_placement
 
 AT_ONCE = 10
 ROWS = {f"{scenario.name}-{library}": (scenario, library) for scenario in TABLE for library in scenario.libraries}
@@ -25,11 +26,17 @@ def outcomes(request, tmp_path_factory):
 
     def run(scenario, library):
         with ExitStack() as stack:
-            nodes = stack.enter_context(started(directory, scenario.nodes)) if scenario.nodes else shared
+            if scenario.nodes:
+                nodes = stack.enter_context(started(directory, scenario.nodes))
+            else:
+                nodes = placed.result() if scenario.needs_placement else shared
             scenario.run(Scene(library, nodes, stack, has_speed_targets=request.config.getoption("speed_targets")))
 
     rows = [item.callspec.params["row"] for item in request.session.items if item.originalname == "test_scenario"]
-    with started(directory, nodes=3, shards=2) as shared, ThreadPoolExecutor(AT_ONCE) as pool:
+    with ExitStack() as clusters, ThreadPoolExecutor(AT_ONCE) as pool:
+        if any(ROWS[row][0].needs_placement for row in rows):
+            placed = pool.submit(clusters.enter_context, started_with_placement(directory))
+        shared = clusters.enter_context(started_with_origin(directory))
         yield {row: pool.submit(run, *ROWS[row]) for row in rows}
         pool.shutdown(cancel_futures=True)
 
