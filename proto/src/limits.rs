@@ -20,6 +20,8 @@ pub const PEER_MESSAGE_BYTES_MAX: usize =
 
 /// The maximum number of calls in one Exchange message.
 pub const EXCHANGE_CALLS_MAX: usize = 1024;
+/// The maximum number of keys in the batches and syncs of one Exchange message.
+pub const EXCHANGE_KEYS_MAX: usize = 8192;
 /// The maximum number of keys in one BatchGet.
 pub const BATCH_KEYS_MAX: usize = 1000;
 /// The maximum total size of the values in a BatchGet response. Each key beyond it fails

@@ -11,20 +11,24 @@ use futures::future::BoxFuture;
 use holdfast_http::{hosts::HostGuard, layer::ResponseBody};
 use tower::Service;
 
+use crate::grpc::upgrade;
+
 /// The prefix of every gRPC content type.
 const GRPC: &[u8] = b"application/grpc";
 
 /// Routes each request on the client listener to gRPC or plain HTTP, by content type.
 #[derive(Debug)]
-pub struct ProtocolRouter<G, H> {
+pub struct ProtocolRouter<G, U, H> {
     pub grpc: G,
+    /// Serves the requests for an Exchange stream on a plain connection.
+    pub upgrades: U,
     pub http: H,
     pub hosts: HostGuard,
 }
 
 type ResponseFuture = BoxFuture<'static, Result<Response<ResponseBody>, Infallible>>;
 
-impl<G, H, B> Service<Request<B>> for ProtocolRouter<G, H>
+impl<G, U, H, B> Service<Request<B>> for ProtocolRouter<G, U, H>
 where
     G: Service<
             Request<B>,
@@ -32,6 +36,7 @@ where
             Error = Infallible,
             Future = ResponseFuture,
         >,
+    U: Service<Request<B>, Error = Infallible, Future = ResponseFuture>,
     H: Service<Request<B>, Error = Infallible, Future = ResponseFuture>,
 {
     type Response = G::Response;
@@ -39,12 +44,17 @@ where
     type Future = G::Future;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), G::Error>> {
-        // Neither service applies backpressure, so polling both is harmless.
+        // No service applies backpressure, so polling all is harmless.
         std::task::ready!(self.grpc.poll_ready(context))?;
+        std::task::ready!(self.upgrades.poll_ready(context))?;
         self.http.poll_ready(context)
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
+        // No browser can send this request, so it may have any host, like gRPC.
+        if upgrade::is_requested(&request) {
+            return self.upgrades.call(request);
+        }
         let content_type = request.headers().get(CONTENT_TYPE);
         let is_grpc = content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC));
         // gRPC clients send any authority, such as a resolver's name. No browser speaks HTTP/2 without TLS.

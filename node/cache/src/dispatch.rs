@@ -536,6 +536,21 @@ pub async fn batch_get(
     Ok(response)
 }
 
+/// Admits and runs a BatchGet. The operation holds the response's buffer space until it is dropped.
+pub async fn admit_batch_get(
+    cache: &Cache,
+    admission: Admission,
+    request: &v1::BatchGetRequest,
+    timeout: Option<Duration>,
+) -> Result<(v1::BatchGetResponse, Arc<Operation>), Error> {
+    admission.accept(Method::BATCH_GET, request)?;
+    let mut operation = Operation::start(admission, Method::BATCH_GET, timeout)?;
+    let info = RequestInfo::of(Method::BATCH_GET, request);
+    operation.add(info, request.encoded_len())?;
+    let operation = Arc::new(operation);
+    Ok((batch_get(cache, &operation, request).await?, operation))
+}
+
 /// Like [`batch_get`], but never shows part of a transaction.
 pub async fn atomic_batch_get(
     cache: &Cache,

@@ -9,7 +9,7 @@ use holdfast_fetch::Refresher;
 use holdfast_policy::rules::{CurrentRules, Rules};
 use holdfast_proto::v1;
 use holdfast_raft::Replicas;
-use holdfast_request::Call;
+use holdfast_request::{Call, raft_events};
 use holdfast_telemetry::metrics::Metrics;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +23,7 @@ use crate::{
     },
     relay::{CallHandler, Relay, coalesce::SharedCalls},
     router::{Router, leaders::LeaderHints, tokens::SessionTokens},
+    tracking::Tracker,
     txn::{EntryLoader, turns::Turns},
     upstreams::UpstreamAdmin,
     watch::{WatchStream, Watches},
@@ -52,6 +53,7 @@ pub struct Cache {
     refreshes: Arc<ManualRefresh>,
     upstreams: Arc<UpstreamAdmin>,
     watches: Arc<Watches>,
+    tracker: Arc<Tracker>,
 }
 
 macro_rules! accessors {
@@ -93,6 +95,7 @@ impl Cache {
             );
             let inspector = Inspector::new(&router, &tokens, &rules, &refresher, &evaluator);
             let fanout = Fanout::new(&router, &gate, &inspector);
+            let events = raft_events::observer(&metrics);
             Self {
                 leaders: LeaderHints::new(&router),
                 turns: Turns::new(&router),
@@ -102,6 +105,7 @@ impl Cache {
                 ),
                 upstreams: UpstreamAdmin::new(&router, &rules, &refresher, &fanout),
                 watches: Watches::new(&router, &rules, &gate, &metrics),
+                tracker: Tracker::new(&router, &rules, &refresher, &hits, events),
                 router,
                 rules,
                 refresher,
@@ -121,8 +125,9 @@ impl Cache {
         })
     }
 
-    /// Ends every watch. Clients resume on another node.
+    /// Ends every watch, and the tracking of keys. Clients resume on another node.
     pub async fn stop(&self) {
+        self.tracker.stop().await;
         self.watches.stop().await;
     }
 
@@ -282,5 +287,6 @@ impl Cache {
         pub(crate) refreshes: Arc<ManualRefresh>,
         pub upstreams: UpstreamAdmin,
         pub watches: Arc<Watches>,
+        pub tracker: Arc<Tracker>,
     }
 }

@@ -50,6 +50,7 @@ mod sim;
 mod stale_window;
 mod target;
 mod times;
+pub mod tracking;
 mod txn;
 mod upstreams;
 mod watch;

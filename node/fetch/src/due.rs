@@ -11,13 +11,21 @@ use holdfast_raft::View;
 /// The error that rounding down can add to the difference of two instants.
 pub const ROUNDING_MS: Millis = 2;
 
-/// Returns whether a value is past its refresh point under `policy`. A value set through a node
-/// that had no policy for the key is plain and has no refresh point, so it is due when a fetched
-/// one would be.
+/// Returns whether a value is past its refresh point under `policy`.
 pub fn is_due(view: &View, policy: &Policy, now: Millis) -> bool {
-    let set_at = view.timeline().fetched_at;
-    let is_plain = view.origin() == Origin::Plain;
-    view.is_due(now) || is_plain && now >= after(set_at, policy.refresh_after_plain())
+    now >= due_at(view, policy)
+}
+
+/// Returns a value's refresh point under `policy`. A value set through a node that had no policy for
+/// the key is plain and has none of its own, so it is due when a fetched one would be.
+#[inline]
+pub fn due_at(view: &View, policy: &Policy) -> Millis {
+    let timeline = view.timeline();
+    if view.origin() == Origin::Plain {
+        after(timeline.fetched_at, policy.refresh_after_plain())
+    } else {
+        timeline.due_at()
+    }
 }
 
 /// Returns disjoint prefixes that cover all keys of the policies.

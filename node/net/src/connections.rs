@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     TcpStream,
     encryption::{self, MaybeTlsStream},
+    takeover::TakeoverSlot,
     tls::{Certificate, ListenerTls},
 };
 
@@ -133,6 +134,7 @@ struct ConnectionState {
     age_factor: f64,
     /// When the connection was found to exceed the maximum age, or 0.
     old_ms: AtomicU64,
+    takeover: TakeoverSlot,
     clock: Clock,
 }
 
@@ -337,6 +339,7 @@ impl Connections {
             began: self.clock.monotonic(),
             age_factor: rand::random_range(1.0 - AGE_JITTER..=1.0 + AGE_JITTER),
             old_ms: AtomicU64::new(0),
+            takeover: TakeoverSlot::default(),
             clock: self.clock.clone(),
         });
         open.insert(number, state.clone());
@@ -555,6 +558,11 @@ impl Caller {
     pub fn note_ready_response(&self) {
         let state = self.state();
         state.has_ready_response.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the place for the protocol that follows a response with the status 101.
+    pub fn takeover(&self) -> &TakeoverSlot {
+        &self.state().takeover
     }
 
     pub(crate) fn take_ready_response(&self) -> bool {

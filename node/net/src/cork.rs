@@ -38,6 +38,11 @@ impl<S: AsyncWrite + Unpin> CorkedStream<S> {
         })))
     }
 
+    /// Returns the stream, unless a clone still exists.
+    pub(crate) fn into_inner(self) -> Option<S> {
+        Arc::into_inner(self.0).map(|output| output.into_inner().stream)
+    }
+
     /// Writes the held bytes, and flushes the stream.
     pub(crate) fn poll_send(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut output = self.0.lock();

@@ -31,6 +31,10 @@ impl<S> LenientStream<S> {
             pending: Bytes::new(),
         }
     }
+
+    pub(crate) fn into_inner(self) -> S {
+        self.stream
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for LenientStream<S> {

@@ -20,6 +20,7 @@ mod ready_streams;
 pub mod resources;
 #[cfg(holdfast_sim)]
 mod sim;
+mod takeover;
 pub mod tls;
 mod when_woken;
 
@@ -63,6 +64,7 @@ pub use self::{
     encryption::{MaybeTlsStream, StreamReader, StreamWriter, split},
     limits::Limits,
     listeners::Listeners,
+    takeover::TakeoverSlot,
     when_woken::polled_when_woken,
 };
 
@@ -237,7 +239,14 @@ pub async fn serve<S, B>(
     let terms = connections.clone();
     let handle_connection = move |stream, caller: Caller, drain| {
         let service = make_service(&caller);
-        connection(stream, protocol, *terms.terms(), caller, service, drain)
+        let terms = *terms.terms();
+        async move {
+            let stream = connection(stream, protocol, terms, &caller, service, &drain).await;
+            // Taken in any case, because it holds the caller.
+            if let Some((takeover, stream)) = caller.takeover().take().zip(stream) {
+                Box::pin(run_takeover(takeover(stream), &caller, &drain)).await;
+            }
+        }
     };
     accept(listener, connections, handle_connection, until).await;
 }
@@ -318,15 +327,16 @@ pub async fn accept<F>(
     }
 }
 
-/// Serves HTTP on one connection until it ends.
+/// Serves HTTP on one connection until it ends. Returns the stream, unless it has failed.
 async fn connection<S, B>(
     stream: MaybeTlsStream,
     protocol: Protocol,
     terms: ListenerLimits,
-    caller: Caller,
+    caller: &Caller,
     service: S,
-    drain: CancellationToken,
-) where
+    drain: &CancellationToken,
+) -> Option<MaybeTlsStream>
+where
     S: Service<http::Request<Incoming>, Response = http::Response<B>, Error = Infallible>
         + Send
         + 'static,
@@ -346,7 +356,8 @@ async fn connection<S, B>(
         let answer = service.borrow_mut().call(request);
         async move {
             let mut response = answer.await?;
-            if version != http::Version::HTTP_2 && in_flight.is_last() {
+            let is_switch = response.status() == http::StatusCode::SWITCHING_PROTOCOLS;
+            if version != http::Version::HTTP_2 && in_flight.is_last() && !is_switch {
                 close_after(&mut response, version);
             }
             Ok::<_, Infallible>(response.map(|body| in_flight.track_body(body, is_head)))
@@ -379,17 +390,40 @@ async fn connection<S, B>(
             // A request that has arrived is read before the connection counts as idle.
             biased;
             ended = served => break ended,
-            _ = must_end.next() => return,
+            _ = must_end.next() => return None,
             Some(()) = should_leave.next() => connection.as_mut().graceful_shutdown(),
         }
     };
-    if let Err(error) = ended {
+    if let Err(error) = &ended {
         tracing::debug!(error, "a connection ended");
     }
     drop(connection);
     // After an error, hyper may not have shut the stream down.
     let sent = poll_fn(|context| stream.poll_send(context));
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, sent).await;
+    tokio::time::timeout(CLOSE_TIMEOUT, sent).await.ok()?.ok()?;
+    ended.ok()?;
+    Some(stream.into_inner()?.into_inner().into_inner())
+}
+
+/// Runs the protocol that has taken over a connection, as one request in flight.
+async fn run_takeover(
+    protocol: impl Future<Output = ()>,
+    caller: &Caller,
+    drain: &CancellationToken,
+) {
+    let _in_flight = caller.begin_request();
+    let mut must_end = polled_when_woken(async {
+        tokio::select! {
+            () = drain.cancelled() => caller.ask_to_leave(),
+            () = caller.ended() => {}
+        }
+        caller.ended().await;
+    });
+    tokio::select! {
+        biased;
+        () = protocol => {}
+        _ = must_end.next() => {}
+    }
 }
 
 /// Makes `response` the last of its connection, if the request's `version` is HTTP/1.

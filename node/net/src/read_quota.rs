@@ -41,6 +41,12 @@ impl ReadQuota {
     }
 }
 
+impl<S> RationedStream<S> {
+    pub(crate) fn into_inner(self) -> S {
+        self.stream
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for RationedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,

@@ -280,6 +280,7 @@ impl Node {
         let listeners = Listeners::new(&config.limits, &clock);
         let shown = Arc::new(AdminState {
             refresher: refresher.clone(),
+            tracker: cache.tracker().clone(),
             metrics: metrics.clone(),
             replicas: replicas.clone(),
             readiness: readiness.clone(),
@@ -561,7 +562,9 @@ impl NodeComponents {
         let service = move |caller: &Caller| {
             let session = Arc::new(HttpSession::new(&operations, caller));
             let calls = OperationService::new(routes.clone(), grpc::Grpc, session.clone());
+            let streams = OperationService::new(routes.clone(), grpc::Grpc, session.clone());
             let router = ProtocolRouter {
+                upgrades: grpc::UpgradeService::new(streams, caller.clone()),
                 grpc: grpc::GetService::new(calls, cache.clone(), session.clone()),
                 http: OperationService::new(handler.clone(), front_end.clone(), session),
                 hosts: HostGuard::new(&allowed_hosts, caller),

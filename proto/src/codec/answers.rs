@@ -60,9 +60,16 @@ impl Item for v1::ExchangeReply {
 
     fn answer(&mut self) -> Option<(u64, &mut v1::Answer)> {
         // No `..` in the pattern, so that a new field causes a compile error instead of being lost.
-        let Self { id, reply, leader } = self;
+        let Self {
+            id,
+            reply,
+            leader,
+            keep_ms,
+        } = self;
         match reply {
-            Some(Reply::Answer(answer)) if leader.is_empty() => Some((*id, answer)),
+            Some(Reply::Answer(answer)) if leader.is_empty() && keep_ms.is_empty() => {
+                Some((*id, answer))
+            }
             _ => None,
         }
     }
@@ -148,10 +155,12 @@ mod tests {
         let id = prop_oneof![Just(0), 1..300u64, any::<u64>()];
         let set = Just(Reply::Set(v1::SetResponse::default()));
         let reply = prop_oneof![answer().prop_map(Reply::Answer), set];
-        (id, option::of(reply), "a?").prop_map(|(id, reply, leader)| v1::ExchangeReply {
+        let fields = (id, option::of(reply), "a?", vec(any::<u32>(), 0..2));
+        fields.prop_map(|(id, reply, leader, keep_ms)| v1::ExchangeReply {
             id,
             reply,
             leader,
+            keep_ms,
         })
     }
 

@@ -14,13 +14,15 @@ use prost::{
 
 use crate::{
     Token,
-    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, TAGS_MAX, TXN_ITEMS_MAX},
+    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, EXCHANGE_KEYS_MAX, TAGS_MAX, TXN_ITEMS_MAX},
     peer,
     v1::{self, exchange_call::Call, txn_op::Op},
 };
 
 const EXCHANGE_CALLS_FIELD: u32 = 1;
 const CALL_SET_FIELD: u32 = 5;
+const CALL_BATCH_GET_FIELD: u32 = 9;
+const CALL_SYNC_FIELD: u32 = 10;
 const FORWARDED_SET_FIELD: u32 = 2;
 const TXN_THEN_FIELD: u32 = 2;
 const TXN_OTHERWISE_FIELD: u32 = 3;
@@ -138,7 +140,11 @@ impl Bounded for v1::ExchangeRequest {
         (tag == EXCHANGE_CALLS_FIELD).then(|| {
             let mut call = v1::ExchangeCall::default();
             merge_nested(&mut call, input)?;
+            let has_keys = call.listed_keys() > 0;
             self.calls.push(call);
+            if has_keys && self.listed_keys() > EXCHANGE_KEYS_MAX {
+                input.clear();
+            }
             Ok(())
         })
     }
@@ -146,16 +152,45 @@ impl Bounded for v1::ExchangeRequest {
 
 impl Bounded for v1::ExchangeCall {
     fn merge_child(&mut self, tag: u32, input: &mut Bytes) -> Option<Result<(), DecodeError>> {
-        (tag == CALL_SET_FIELD).then(|| {
-            // Protobuf merges repeated occurrences of a message field, so their tags add up.
-            if let Some(Call::Set(set)) = &mut self.call {
-                return merge_nested(set, input);
+        // Protobuf merges repeated occurrences of a message field, so their lists add up.
+        let empty = match (tag, &mut self.call) {
+            (CALL_SET_FIELD, Some(Call::Set(set))) => return Some(merge_nested(set, input)),
+            (CALL_BATCH_GET_FIELD, Some(Call::BatchGet(batch))) => {
+                return Some(merge_nested(batch, input));
             }
-            let mut set = v1::SetRequest::default();
-            merge_nested(&mut set, input)?;
-            self.call = Some(Call::Set(set));
-            Ok(())
-        })
+            (CALL_SYNC_FIELD, Some(Call::Sync(sync))) => return Some(merge_nested(sync, input)),
+            (CALL_SET_FIELD, _) => Call::Set(v1::SetRequest::default()),
+            (CALL_BATCH_GET_FIELD, _) => Call::BatchGet(v1::BatchGetRequest::default()),
+            (CALL_SYNC_FIELD, _) => Call::Sync(v1::SyncRequest::default()),
+            _ => return None,
+        };
+        self.call = Some(empty);
+        self.merge_child(tag, input)
+    }
+}
+
+impl v1::ExchangeRequest {
+    /// Returns the number of keys that count against [`EXCHANGE_KEYS_MAX`].
+    pub fn listed_keys(&self) -> usize {
+        self.calls.iter().map(v1::ExchangeCall::listed_keys).sum()
+    }
+}
+
+impl v1::ExchangeCall {
+    /// Returns the number of keys in a batch or a sync, and 0 for other calls.
+    #[inline]
+    pub fn listed_keys(&self) -> usize {
+        match &self.call {
+            Some(Call::BatchGet(batch)) => batch.keys.len(),
+            Some(Call::Sync(sync)) => sync.read_keys.len(),
+            _ => 0,
+        }
+    }
+}
+
+impl Bounded for v1::SyncRequest {
+    fn is_over_limit(&self) -> bool {
+        self.read_keys.len() > BATCH_KEYS_MAX
     }
 }
 
@@ -331,6 +366,35 @@ mod tests {
     }
 
     #[test]
+    fn batches_and_syncs_of_a_message_share_one_limit() {
+        let of_calls = |calls: Vec<Call>| {
+            let calls = calls.into_iter().map(|call| v1::ExchangeCall {
+                call: Some(call),
+                ..Default::default()
+            });
+            v1::ExchangeRequest {
+                calls: calls.collect(),
+            }
+        };
+        let batch = |keys| {
+            Call::BatchGet(v1::BatchGetRequest {
+                keys: vec!["key".into(); keys],
+                ..Default::default()
+            })
+        };
+        let sync = |keys| {
+            let read_keys = vec!["key".into(); keys];
+            Call::Sync(v1::SyncRequest { read_keys })
+        };
+        assert_limit(BATCH_KEYS_MAX, |keys| {
+            of_calls(vec![batch(keys), sync(keys)])
+        });
+        assert_limit(EXCHANGE_KEYS_MAX / 16, |calls| {
+            of_calls(vec![batch(16); calls])
+        });
+    }
+
+    #[test]
     fn recovery_lists_stop_one_item_over_the_most_shards() {
         let image = |shards| v1::RecoveryImage {
             shards: vec![v1::RecoveryImageShard::default(); shards],
@@ -434,7 +498,9 @@ mod tests {
             "BatchGet.keys",
             "CompleteLease.tags",
             "Exchange.calls",
+            "Exchange.calls.batch_get.keys",
             "Exchange.calls.set.tags",
+            "Exchange.calls.sync.read_keys",
             "PlanRecovery.image.shards",
             "PlanRecovery.shards",
             "RecoverShard.image.shards",

@@ -5,7 +5,7 @@ use prost::Message;
 
 use super::bounded;
 use crate::{
-    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, TAGS_MAX, TXN_ITEMS_MAX},
+    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, EXCHANGE_KEYS_MAX, TAGS_MAX, TXN_ITEMS_MAX},
     peer,
     v1::{self, exchange_call::Call, txn_op::Op},
 };
@@ -32,10 +32,12 @@ pub fn request(input: &[u8]) -> bool {
         6 => compare(input, |exchange: &v1::ExchangeRequest| {
             let in_calls = exchange.calls.iter().map(|call| match &call.call {
                 Some(Call::Set(set)) => tags(&set.tags),
-                _ => 0,
+                _ => call.listed_keys().saturating_sub(BATCH_KEYS_MAX),
             });
             let calls = exchange.calls.len().saturating_sub(EXCHANGE_CALLS_MAX);
-            in_calls.fold(calls, usize::max)
+            // The call that crosses this limit is kept whole.
+            let has_too_many_keys = exchange.listed_keys() > EXCHANGE_KEYS_MAX;
+            in_calls.fold(calls.max(has_too_many_keys.into()), usize::max)
         }),
         7 => compare(input, |txn: &v1::TxnRequest| {
             let ops = txn.then.iter().chain(&txn.otherwise);

@@ -31,6 +31,7 @@ use axum::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_cache::ready::{Checks, Readiness};
+use holdfast_cache::tracking::Tracker;
 use holdfast_fetch::Refresher;
 use holdfast_http::hosts::HostGuard;
 use holdfast_net::Listeners;
@@ -57,6 +58,7 @@ pub struct AdminState {
     pub listeners: Arc<Listeners>,
     pub operations: Arc<Operations>,
     pub refresher: Arc<Refresher>,
+    pub tracker: Arc<Tracker>,
 }
 
 /// Serves the admin routes, and passes requests under `/v1/` to the REST front end.
@@ -152,6 +154,7 @@ impl AdminState {
                 listeners: &self.listeners,
                 load: self.operations.load(),
                 refresher: &self.refresher,
+                tracker: &self.tracker,
                 is_ready,
             };
             scrape::render(&self.metrics, sources, format)

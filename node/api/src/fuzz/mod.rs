@@ -1,8 +1,9 @@
 //! The fuzz entry points of the HTTP front end. `tests/fuzz` runs them.
 
 mod cache_control;
+mod exchange;
 
-pub use self::cache_control::cache_control;
+pub use self::{cache_control::cache_control, exchange::exchange};
 pub use crate::http::fuzz::rest;
 
 #[cfg(test)]
@@ -12,6 +13,7 @@ mod tests {
     #[test]
     fn seeds() {
         replay("cache_control", super::cache_control);
+        replay("exchange", super::exchange);
         replay("rest", super::rest);
     }
 }

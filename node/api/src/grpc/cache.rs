@@ -16,7 +16,13 @@ use holdfast_proto::{
 use holdfast_request::{ClientSession, Operations};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{authorized, exchange::Exchange, routing, session::SessionTokens};
+use super::{
+    authorized,
+    exchange::{Closing, Exchange},
+    routing,
+    session::SessionTokens,
+    upgrade::Upgraded,
+};
 
 /// Builds the CacheService for the client listener.
 pub fn cache_service(
@@ -206,10 +212,12 @@ impl CacheServer {
             authorization_of(request.metadata().as_ref()),
         );
         let session = SessionTokens::of(request.metadata().as_ref())?;
+        let is_upgraded = request.extensions().get::<Upgraded>().is_some();
+        let closing = Closing::new(self.cache.stopping().clone(), caller, is_upgraded);
         let (operation, messages) = authorized(request)?;
         let (cache, operations) = (self.cache.clone(), self.operations.clone());
         let exchange = Exchange::new(
-            cache, operations, operation, client, session, caller, messages,
+            cache, operations, operation, client, session, closing, messages,
         );
         let mut response = Response::new(exchange);
         // Replies have no metadata, so the stream's own tells the client how keys map to shards.

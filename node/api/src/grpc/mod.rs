@@ -14,6 +14,7 @@ mod tests;
 mod trace;
 mod txn;
 mod unary_get;
+pub(crate) mod upgrade;
 mod upstream;
 
 use std::sync::Arc;
@@ -32,6 +33,7 @@ pub use self::{
     trace::TraceLayer,
     txn::txn_service,
     unary_get::GetService,
+    upgrade::UpgradeService,
     upstream::{advice_service, upstream_service},
 };
 

@@ -115,7 +115,19 @@ pub(super) fn is_plain_hit(
     view: &View,
     now: Millis,
 ) -> bool {
-    if view.phase(now) != Phase::Fresh || view.is_negative() || refresher.failover().has_outage() {
+    !view.is_negative() && is_served_as_stored(refresher, replica, fetching, view, now)
+}
+
+/// Returns whether an entry is a plain hit, or a "not found" that would be one if it had a value.
+#[inline]
+pub(crate) fn is_served_as_stored(
+    refresher: &Refresher,
+    replica: &Replica,
+    fetching: Option<FetchingPolicy<'_>>,
+    view: &View,
+    now: Millis,
+) -> bool {
+    if view.phase(now) != Phase::Fresh || refresher.failover().has_outage() {
         return false;
     }
     match fetching {

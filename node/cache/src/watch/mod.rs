@@ -34,6 +34,7 @@ use holdfast_telemetry::metrics::Metrics;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::dispatch::has_lost_leader;
 use self::{
     dispatch::WatchDispatcher,
     events::{EventBatch, EventFilter},
@@ -345,7 +346,7 @@ impl Watch {
         let (router, local) = (&self.watches.router, self.reporting_replica());
         let (replica, mut token) =
             router.merge_positions(&*router.require_peers()?, local, positions);
-        // Near caches wait until the position covers their session, which may name a shard 0 without keys.
+        // The near caches of 0.1.4 wait until the position covers their session, which may name a shard 0 without keys.
         if matches!(self.params.target, Target::Many(_))
             && router.data_routes()?.len() < router.routes().len()
             && let Some(first) = router.first_replica()

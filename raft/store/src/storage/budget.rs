@@ -43,6 +43,8 @@ pub struct MemoryBudget {
     pub disk_reads: usize,
     /// The record of recent reads that eviction uses.
     pub read_tracking: usize,
+    /// The keys that clients keep in their own memory, and their unsent invalidations.
+    pub client_tracking: usize,
 }
 
 /// Memory the engine may use for all shards together; soft by a few percent.
@@ -87,11 +89,13 @@ impl MemoryBudget {
             responses: share(8, MESSAGES_BYTES_MIN, 128 * MIB),
             disk_reads: share(4, VALUE_BYTES_MAX, 128 * MIB),
             read_tracking: share(2, 2 * MIB, 256 * MIB),
+            // Few nodes use it, so it comes out of the slack.
+            client_tracking: share(3, 2 * MIB, 512 * MIB),
         }
     }
 
     /// Returns each budget with its name in metrics. The limit is not among them.
-    pub fn by_name(&self) -> [(&'static str, usize); 11] {
+    pub fn by_name(&self) -> [(&'static str, usize); 12] {
         [
             ("values", self.values),
             ("block_cache", self.block_cache),
@@ -104,6 +108,7 @@ impl MemoryBudget {
             ("responses", self.responses),
             ("disk_reads", self.disk_reads),
             ("read_tracking", self.read_tracking),
+            ("client_tracking", self.client_tracking),
         ]
     }
 }

@@ -37,6 +37,7 @@ pub(in crate::admin) fn register(add: &mut Registrar, sources: ScrapeSources<'_>
         ("responses", sources.load.answer_bytes()),
         ("disk_reads", sources.load.disk_read_bytes()),
         ("read_tracking", sources.refresher.access_times().bytes()),
+        ("client_tracking", sources.tracker.bytes()),
     ];
     for (budget, bytes) in sources.replicas.memory_used().into_iter().chain(of_node) {
         let label = BudgetLabel { budget };

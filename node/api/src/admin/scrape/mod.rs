@@ -5,6 +5,7 @@ pub(crate) mod memory;
 
 use std::{collections::HashSet, fmt, sync::atomic::AtomicU64};
 
+use holdfast_cache::tracking::Tracker;
 use holdfast_eviction::evictor;
 use holdfast_fetch::Refresher;
 use holdfast_net::{Listeners, resources};
@@ -30,6 +31,7 @@ pub(crate) struct ScrapeSources<'a> {
     pub(crate) listeners: &'a Listeners,
     pub(crate) load: &'a Load,
     pub(crate) refresher: &'a Refresher,
+    pub(crate) tracker: &'a Tracker,
     pub(crate) is_ready: bool,
 }
 

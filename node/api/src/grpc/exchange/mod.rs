@@ -4,7 +4,10 @@
 //! are sent as they become ready, in any order. The stream reads calls only while it is polled for
 //! replies, so a client that does not read is not read from.
 
+mod closing;
 mod read_index;
+mod read_terms;
+mod tracking;
 
 use std::{
     cell::OnceCell,
@@ -20,24 +23,25 @@ use futures::{
 };
 use holdfast_cache::{
     Acknowledged, Cache, Mutation, PendingRead, WriteOrder, WriteResult,
-    dispatch::{PendingGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, value_len},
+    dispatch::{PendingGet, Read, Reader, SMALL_VALUE_BYTES, WriteBatch, admit_batch_get},
     read::hits::STAGED_KEYS,
 };
 use holdfast_error::{Code, Error};
-use holdfast_net::Caller;
 use holdfast_proto::{
     ShardId,
-    limits::EXCHANGE_CALLS_MAX,
+    limits::{BATCH_KEYS_MAX, EXCHANGE_CALLS_MAX, EXCHANGE_KEYS_MAX},
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
-use holdfast_raft::task;
 use holdfast_request::{Admission, ClientSession, Operation, Operations, ReplySpace};
 use holdfast_telemetry::{methods::Method, request, trace::Trace};
-use tokio::time::Interval;
-use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use self::read_index::ReadIndexRounds;
+pub(super) use self::closing::Closing;
+use self::{
+    read_index::ReadIndexRounds,
+    read_terms::{ReadTerms, value_bytes},
+    tracking::StreamTracking,
+};
 use super::{adapter::with_codec_reason, session::SessionTokens};
 
 /// The stream reads no further message while this many calls are unanswered.
@@ -46,8 +50,8 @@ const IN_FLIGHT_MAX: usize = 4096;
 const MESSAGE_BYTES: usize = 64 << 10;
 /// The approximate size of a reply without its value.
 const REPLY_BYTES: usize = 64;
-/// A stream without calls for this long is asked to end, so that its connection can become idle.
-const IDLE: Duration = Duration::from_secs(30);
+/// See `ExchangeResponse.version`.
+const VERSION: u32 = 1;
 
 /// The server's end of one stream.
 pub struct Exchange {
@@ -83,16 +87,8 @@ pub struct Exchange {
     /// The holders that the client was last sent.
     announced: Option<Arc<str>>,
     closing: Closing,
-}
-
-/// Decides when the client is asked to end the stream.
-struct Closing {
-    /// Resolves when the node stops or the connection is to be closed.
-    requested: BoxFuture<'static, ()>,
-    idle_checks: Interval,
-    /// A call arrived since the last check.
-    is_busy: bool,
-    is_announced: bool,
+    /// Set from the first call that asks for it.
+    tracking: Option<Box<StreamTracking>>,
 }
 
 /// The fields that a call has besides its request.
@@ -100,12 +96,14 @@ struct CallHeader {
     id: u64,
     timeout: Option<Duration>,
     trace: Trace,
+    terms: Option<ReadTerms>,
 }
 
 /// A reply, with the operation that holds its buffer space.
 struct Done {
     reply: v1::ExchangeReply,
     operation: Option<Arc<Operation>>,
+    terms: Option<ReadTerms>,
 }
 
 /// A write batch, with the call ID and the reply type of each write.
@@ -123,11 +121,10 @@ impl Exchange {
         stream: Arc<Operation>,
         client: ClientSession,
         session: SessionTokens,
-        caller: Option<Caller>,
+        closing: Closing,
         messages: Streaming<v1::ExchangeRequest>,
     ) -> Self {
         Self {
-            closing: Closing::new(cache.stopping().clone(), caller),
             cache,
             operations,
             stream,
@@ -147,6 +144,8 @@ impl Exchange {
             is_complete: false,
             has_routed: false,
             announced: None,
+            closing,
+            tracking: None,
         }
     }
 
@@ -249,9 +248,14 @@ impl Exchange {
                     format!("too many calls; send at most {EXCHANGE_CALLS_MAX} in one message");
                 return Err(Error::field("calls", message).into());
             }
+            Some(message) if message.listed_keys() > EXCHANGE_KEYS_MAX => {
+                let message =
+                    format!("too many keys; send at most {EXCHANGE_KEYS_MAX} in one message");
+                return Err(Error::field("calls", message).into());
+            }
             Some(message) if message.calls.is_empty() => self.is_pinged = true,
             Some(message) => {
-                self.closing.is_busy = true;
+                self.closing.note_call();
                 self.calls = message.calls.into_iter();
             }
         }
@@ -274,19 +278,28 @@ impl Exchange {
             timeout_ms,
             traceparent,
             call,
+            track,
+            value_bytes_max,
         } = call;
+        if track {
+            self.tracking();
+        }
         let header = |method: &'static Method| CallHeader {
             id,
             timeout: (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into())),
             trace: Trace::of_call(&traceparent, || {
                 request::span(method.rpc().unwrap_or_default())
             }),
+            terms: None,
         };
         let (mutation, reply): (_, WriteReply) = match call {
             Some(Call::Get(mut request)) => {
                 // Cloned, so that one call's token does not affect the others.
                 self.session.clone().merge_into(&mut request.token);
-                let header = header(Method::GET);
+                let header = CallHeader {
+                    terms: ReadTerms::of_get(&request, track, value_bytes_max),
+                    ..header(Method::GET)
+                };
                 let reader = reader.get_or_insert_with(|| Reader::new(cache, admission));
                 return match reader.get_into(
                     request,
@@ -303,6 +316,14 @@ impl Exchange {
                     read => self.continue_get(header, read, admission, context),
                 };
             }
+            Some(Call::BatchGet(request)) => {
+                let header = CallHeader {
+                    terms: ReadTerms::of_batch(&request, track, value_bytes_max),
+                    ..header(Method::BATCH_GET)
+                };
+                return self.run_batch_get(header, request, admission.clone(), context);
+            }
+            Some(Call::Sync(request)) => return Some(Done::new(id, self.sync(request))),
             Some(Call::Set(set)) => (Mutation::Set(set), |done| Reply::Set(response(done))),
             Some(Call::Touch(touch)) => {
                 (Mutation::Touch(touch), |done| Reply::Touch(response(done)))
@@ -335,7 +356,10 @@ impl Exchange {
         context: &mut Context<'_>,
     ) -> Option<Done> {
         match read {
-            Ok(Read::Ready(answer)) => Some(Done::new(header.id, Ok(Reply::Answer(answer)))),
+            Ok(Read::Ready(answer)) => Some(Done {
+                terms: header.terms,
+                ..Done::new(header.id, Ok(Reply::Answer(answer)))
+            }),
             Ok(Read::Pending(get)) => self.run_get(header, get, admission.clone(), context),
             Err(error) => Some(Done::new(header.id, Err(error))),
         }
@@ -348,13 +372,51 @@ impl Exchange {
         admission: Admission,
         context: &mut Context<'_>,
     ) -> Option<Done> {
-        let (cache, CallHeader { id, timeout, trace }) = (self.cache.clone(), header);
+        let cache = self.cache.clone();
+        let timeout = header.timeout;
         self.has_routed |= get.is_remote();
+        let read = async move {
+            let (response, operation) = get.run(&cache, admission, timeout).await?;
+            Ok((Reply::Get(Box::new(response)), operation))
+        };
+        self.run_read(header, read, context)
+    }
+
+    fn run_batch_get(
+        &mut self,
+        header: CallHeader,
+        mut request: v1::BatchGetRequest,
+        admission: Admission,
+        context: &mut Context<'_>,
+    ) -> Option<Done> {
+        let cache = self.cache.clone();
+        let timeout = header.timeout;
+        self.session.clone().merge_into(&mut request.token);
+        self.has_routed |= cache.router().routes_whole(&request.keys);
+        let read = async move {
+            let (response, operation) =
+                admit_batch_get(&cache, admission, &request, timeout).await?;
+            Ok((Reply::BatchGet(response), operation))
+        };
+        self.run_read(header, read, context)
+    }
+
+    /// Returns the reply of a read that needs no wait after all, or lets it wait beside the other calls.
+    fn run_read(
+        &mut self,
+        header: CallHeader,
+        read: impl Future<Output = Result<(Reply, Arc<Operation>), Error>> + Send + 'static,
+        context: &mut Context<'_>,
+    ) -> Option<Done> {
+        let CallHeader {
+            id, trace, terms, ..
+        } = header;
         let run = async move {
-            vec![match get.run(&cache, admission, timeout).await {
-                Ok((response, operation)) => Done {
+            vec![match read.await {
+                Ok((reply, operation)) => Done {
                     operation: Some(operation),
-                    ..Done::new(id, Ok(Reply::Get(Box::new(response))))
+                    terms,
+                    ..Done::new(id, Ok(reply))
                 },
                 Err(error) => Done::new(id, Err(error)),
             }]
@@ -370,11 +432,33 @@ impl Exchange {
         }
     }
 
-    /// Adds the holders to a message with a Get. The text is renewed a few times a second, and each is
+    fn sync(&mut self, request: v1::SyncRequest) -> Result<Reply, Error> {
+        if request.read_keys.len() > BATCH_KEYS_MAX {
+            let message = format!("too many keys; send at most {BATCH_KEYS_MAX}");
+            return Err(Error::field("read_keys", message));
+        }
+        self.tracking().count_reads(request.read_keys);
+        Ok(Reply::Sync(v1::SyncResponse {}))
+    }
+
+    /// Returns the stream's tracking, and starts it if necessary.
+    fn tracking(&mut self) -> &mut StreamTracking {
+        self.tracking.get_or_insert_with(|| {
+            // The client may no longer be allowed to read the keys that it keeps.
+            self.closing
+                .close_on(self.stream.call().until_access_changes());
+            Box::new(StreamTracking::new(self.cache.tracker().subscribe()))
+        })
+    }
+
+    /// Adds the holders to a message with a read. The text is renewed a few times a second, and each is
     /// sent once.
     fn announce_holders(&mut self, message: &mut v1::ExchangeResponse) {
         let mut replies = message.replies.iter_mut().flat_map(|it| &mut it.reply);
-        let Some(reply) = replies.find(|it| matches!(it, Reply::Get(_) | Reply::Answer(_))) else {
+        let is_read = |reply: &&mut Reply| {
+            matches!(reply, Reply::Get(_) | Reply::Answer(_) | Reply::BatchGet(_))
+        };
+        let Some(reply) = replies.find(is_read) else {
             return;
         };
         self.has_routed = false;
@@ -402,7 +486,9 @@ impl Exchange {
         reply: WriteReply,
         admission: &Admission,
     ) -> Result<(), Error> {
-        let CallHeader { id, timeout, trace } = header;
+        let CallHeader {
+            id, timeout, trace, ..
+        } = header;
         trace.enter(|| admission.accept(mutation.method(), &mutation))?;
         // A batch runs in one span, so a write with a recorded trace is a batch of one.
         let shard = self
@@ -443,12 +529,15 @@ impl Exchange {
 
     /// Adds a reply to a message, and returns its approximate size.
     #[inline]
-    fn add_reply(&mut self, message: &mut v1::ExchangeResponse, done: Done) -> usize {
-        let value_bytes = match &done.reply.reply {
-            Some(Reply::Answer(answer)) => value_len(answer),
-            Some(Reply::Get(get)) => get.answer.as_ref().map_or(0, value_len),
-            _ => 0,
-        };
+    fn add_reply(&mut self, message: &mut v1::ExchangeResponse, mut done: Done) -> usize {
+        let mut value_bytes = done.reply.reply.as_ref().map_or(0, value_bytes);
+        if let Some((terms, reply)) = done.terms.zip(done.reply.reply.as_mut()) {
+            if terms.declines(&self.cache, reply, value_bytes) {
+                *reply = Reply::Large(std::mem::take(&mut value_bytes) as u64);
+            } else if let Some(keys) = terms.into_tracked_keys() {
+                self.tracking().add_read(message.replies.len(), keys);
+            }
+        }
         if value_bytes > SMALL_VALUE_BYTES {
             self.buffered.extend(done.operation);
         }
@@ -457,9 +546,13 @@ impl Exchange {
                 .replies
                 .reserve(1 + self.calls.len() + self.done.len());
         }
+        let results = match &done.reply.reply {
+            Some(Reply::BatchGet(batch)) => batch.results.len(),
+            _ => 1,
+        };
         message.replies.push(done.reply);
         self.in_flight -= 1;
-        REPLY_BYTES + value_bytes
+        results * REPLY_BYTES + value_bytes
     }
 }
 
@@ -470,59 +563,35 @@ impl Stream for Exchange {
         // The transport has taken the previous message.
         self.buffered.clear();
         self.space = ReplySpace::default();
-        if let Some(message) = self.poll_confirmed(context) {
-            return Poll::Ready(Some(Ok(message)));
-        }
-        let mut message = self.poll_replies(context)?;
+        let mut message = match self.poll_confirmed(context) {
+            Some(message) => message,
+            None => self.poll_replies(context)?,
+        };
         if self.has_routed || self.cache.router().has_lagging_holder() {
             self.announce_holders(&mut message);
         }
         let is_idle = self.in_flight == 0;
         message.closing = self.closing.poll(context, is_idle);
-        let is_pinged = std::mem::take(&mut self.is_pinged);
-        if is_pinged || message.closing || !message.replies.is_empty() {
+        if std::mem::take(&mut self.is_pinged) {
+            message.version = VERSION;
+        }
+        let is_closing = self.closing.is_announced();
+        let tracking = self.tracking.as_mut();
+        if message.version > 0
+            || message.closing
+            || !message.replies.is_empty()
+            || tracking.is_some_and(|tracking| tracking.poll_invalidations(context).is_ready())
+        {
+            if let Some(tracking) = &mut self.tracking {
+                tracking.complete(&mut message, is_closing);
+            }
             return Poll::Ready(Some(Ok(message)));
         }
-        if !self.is_complete || !is_idle {
+        if !is_idle || !self.is_complete && self.closing.poll_abandoned(context).is_pending() {
             return Poll::Pending;
         }
         self.stream.ended(Code::Ok, "");
         Poll::Ready(None)
-    }
-}
-
-impl Closing {
-    fn new(stopping: CancellationToken, caller: Option<Caller>) -> Self {
-        let requested = async move {
-            let leaves = async {
-                match &caller {
-                    Some(caller) => caller.asked_to_leave().await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = stopping.cancelled() => {}
-                () = leaves => {}
-            }
-        };
-        Self {
-            requested: requested.boxed(),
-            idle_checks: task::every(IDLE),
-            is_busy: true,
-            is_announced: false,
-        }
-    }
-
-    /// Returns true once, when the client should be told.
-    fn poll(&mut self, context: &mut Context<'_>, is_idle: bool) -> bool {
-        if self.is_announced {
-            return false;
-        }
-        self.is_announced = self.requested.poll_unpin(context).is_ready();
-        while !self.is_announced && self.idle_checks.poll_tick(context).is_ready() {
-            self.is_announced = is_idle && !std::mem::take(&mut self.is_busy);
-        }
-        self.is_announced
     }
 }
 
@@ -553,10 +622,12 @@ impl Done {
             id,
             reply: Some(reply.unwrap_or_else(|error| Reply::Error(error.into()))),
             leader: String::new(),
+            keep_ms: Vec::new(),
         };
         Self {
             reply,
             operation: None,
+            terms: None,
         }
     }
 
