@@ -1,6 +1,7 @@
 package holdfast
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strconv"
@@ -8,7 +9,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 
 	pb "holdfast/v1"
@@ -29,61 +29,99 @@ const (
 // method is a unary method of the cache's stub, such as pb.CacheServiceClient.Get.
 type method[Request, Response any] func(pb.CacheServiceClient, context.Context, Request, ...grpc.CallOption) (Response, error)
 
+// callTerms has what a call needs besides its request.
+type callTerms struct {
+	kind            callKind
+	start, deadline time.Time
+	// isTracked lets the near cache keep the results.
+	isTracked bool
+}
+
+// termsOf gives a call that starts now the context's deadline, or else the default timeout.
+func (p *pool) termsOf(ctx context.Context, kind callKind) callTerms {
+	terms := callTerms{kind: kind, start: time.Now()}
+	var ok bool
+	if terms.deadline, ok = ctx.Deadline(); !ok {
+		terms.deadline = terms.start.Add(p.config.Timeout)
+	}
+	return terms
+}
+
 // call sends a request to the best node, and to the next one whenever an attempt fails or its node fails a probe.
-// Attempts keep running until the call ends, and the first response wins. The context must have a deadline.
+// Attempts keep running until the call ends, and the first response wins.
 func call[Request proto.Message, Response any](
-	ctx context.Context, p *pool, kind callKind, send method[Request, Response], request Request,
+	ctx context.Context, p *pool, terms callTerms, send method[Request, Response], request Request,
 ) (Response, error) {
-	var none Response
-	size := proto.Size(request)
+	return finishCall[Response](ctx, startCall(ctx, p, terms, send, request))
+}
+
+// startCall begins a call, and does not wait. Its caller must pass the result to finishCall.
+func startCall[Request proto.Message, Response any](
+	ctx context.Context, p *pool, terms callTerms, send method[Request, Response], request Request,
+) *retries {
+	r, _ := p.idleRetries.Get().(*retries)
+	if r == nil {
+		r = &retries{timer: time.NewTimer(stallTime), attempts: attempts{results: make(mailbox, 1)}}
+	}
+	r.pool, r.callTerms, r.now, r.timeout = p, terms, terms.start, terms.deadline.Sub(terms.start)
+	size := r.attempts.prepare(ctx, &p.config, terms, request,
+		func(ctx context.Context, conn *connection, option grpc.CallOption) (any, error) {
+			return send(pb.NewCacheServiceClient(conn), ctx, request, option)
+		})
 	if size > maxMessageBytes {
 		message := fmt.Sprintf("the request has %d bytes, and the limit is %d", size, maxMessageBytes)
-		return none, &Error{Code: codes.ResourceExhausted, Reason: "TOO_LARGE", Message: message}
+		r.failure = &Error{Code: codes.ResourceExhausted, Reason: "TOO_LARGE", Message: message}
+		return r
 	}
-	deadline, _ := ctx.Deadline()
-	r := retries{pool: p, kind: kind, start: time.Now(), timeout: time.Until(deadline)}
 	r.uploadTime = min(time.Duration(size)*uploadTimePerByte, r.timeout/2)
+	r.advance(ctx)
+	return r
+}
 
-	attempts, cancel := context.WithCancel(ctx)
-	defer cancel()
-	results := make(chan attemptResult)
-	failure := r.run(ctx, results, func(conn *connection) {
-		var reached peer.Peer
-		response, err := send(pb.NewCacheServiceClient(conn), attempts, request, grpc.Peer(&reached))
-		conn.users.Done()
-		result := attemptResult{conn: conn, response: response, wasSent: reached.Addr != nil}
-		if err != nil {
-			result.failure = fromStatus(err)
-		}
-		results <- result
-	})
-	cancel()
+// finishCall waits for the call's outcome, and ends its other attempts.
+func finishCall[Response any](ctx context.Context, r *retries) (response Response, err error) {
+	r.await(ctx, time.Time{})
+	if r.running > 0 && r.failure != nil && r.failure.cause == context.DeadlineExceeded {
+		// The deadline may have been shorter than stallTime.
+		r.pool.probe()
+	}
+	if r.running > 0 {
+		r.attempts.cancel()
+	}
 	for r.running > 0 {
-		r.record(<-results)
+		result := <-r.attempts.results
+		result.conn.users.Done()
+		r.record(result)
 	}
 	if r.response != nil {
-		return r.response.(Response), nil
+		response = r.response.(Response)
+	} else {
+		// The cluster remembers the outcome of a request ID, so a conflict is also the outcome of any earlier attempt.
+		final := *r.failure
+		final.isOutcomeUnknown = r.kind == writeCall && r.mayBeApplied && !final.Is(ErrConflict)
+		err = &final
 	}
-	// The cluster remembers the outcome of a request ID, so a conflict is also the outcome of any earlier attempt.
-	final := *failure
-	final.isOutcomeUnknown = kind == writeCall && r.mayBeApplied && !final.Is(ErrConflict)
-	return none, &final
+	p := r.pool
+	r.timer.Stop()
+	clear(r.tried)
+	*r = retries{timer: r.timer, attempts: r.attempts.emptied(), tried: r.tried[:0]}
+	p.idleRetries.Put(r)
+	return response, err
 }
 
-type attemptResult struct {
-	conn     *connection
-	response any
-	failure  *Error
-	wasSent  bool
-}
-
-// retries decides when and where the attempts of one call start.
+// retries decides when and where the attempts of one call start. It is reused, with its timer, channel and buffers.
 type retries struct {
-	pool       *pool
-	kind       callKind
-	start      time.Time
+	pool *pool
+	callTerms
 	timeout    time.Duration
 	uploadTime time.Duration
+	attempts   attempts
+	timer      *time.Timer
+
+	// now is when the call last woke. It next wakes with a result, with wake, or at stallsAt.
+	now      time.Time
+	wake     <-chan struct{}
+	stallsAt time.Time
 
 	running int
 	// latest is the connection of the attempt that the call waits for, or nil if another is due.
@@ -98,68 +136,111 @@ type retries struct {
 	rounds    int
 	setbacks  int
 
+	// The call is over once it has a response or a failure.
 	response     any
+	failure      *Error
 	lastFailure  *Error
 	mayBeApplied bool
 }
 
-// run returns nil once an attempt has succeeded.
-func (r *retries) run(ctx context.Context, results <-chan attemptResult, attempt func(*connection)) *Error {
-	timer := time.NewTimer(stallTime)
-	defer timer.Stop()
-	for {
-		if cause := r.pool.interruption(ctx); cause != nil {
-			if r.lastFailure == nil {
-				r.lastFailure, _ = r.pool.outage()
-			}
-			return interrupted(cause, r.lastFailure)
+// await returns true when the call is over, or false at the limit, unless that is zero.
+func (r *retries) await(ctx context.Context, limit time.Time) bool {
+	for r.response == nil && r.failure == nil {
+		// The end of a connection also signals that of the client, and each channel has a cost.
+		var closed <-chan struct{}
+		if r.latest == nil || r.wake == nil {
+			closed = r.pool.ctx.Done()
 		}
-		var wake <-chan struct{}
-		wait := stallTime
-		if r.latest == nil && !time.Now().Before(r.notBefore) {
-			var failure *Error
-			if wake, failure = r.startNext(attempt); failure != nil {
-				return failure
-			}
-		}
-		if r.latest == nil {
-			wait = min(wait, r.timeout/4)
-			if pause := time.Until(r.notBefore); pause > 0 {
-				wait = pause
-			}
-		} else if upload := time.Until(r.latestSent); upload > stallTime/10 {
-			wait += upload
-		} else {
-			wake = r.latest.usable.Done()
-		}
-
-		timer.Reset(wait)
+		r.timer.Reset(earliest(earliest(r.stallsAt, r.deadline), limit).Sub(r.now))
 		select {
-		case result := <-results:
-			if r.record(result); r.response != nil {
-				return nil
+		case result := <-r.attempts.results:
+			if r.receive(ctx, result); r.response != nil || r.failure != nil {
+				return true
 			}
-			if r.pool.interruption(ctx) == nil && !r.shouldRetry(result) {
-				return result.failure
-			}
-		case <-wake:
+		case <-r.wake:
 			r.latest = nil
-		case <-timer.C:
-			r.stalled()
+		case <-r.timer.C:
+			if r.now = time.Now(); !r.now.Before(r.stallsAt) {
+				r.stalled()
+			} else if !limit.IsZero() && r.now.Before(r.deadline) {
+				return false
+			}
 		case <-ctx.Done():
-		case <-r.pool.ctx.Done():
+		case <-closed:
 		}
+		r.now = time.Now()
+		r.advance(ctx)
+	}
+	return true
+}
+
+// advance ends the call or starts an attempt, if either is due, and decides what to wait for.
+func (r *retries) advance(ctx context.Context) {
+	if cause := r.interruption(ctx); cause != nil {
+		if r.lastFailure == nil {
+			r.lastFailure, _ = r.pool.outage()
+		}
+		r.failure = interrupted(cause, r.lastFailure)
+		return
+	}
+	r.wake = nil
+	if r.latest == nil && !r.now.Before(r.notBefore) {
+		r.wake, r.failure = r.startNext(ctx)
+	}
+	wait := stallTime
+	if r.latest == nil {
+		wait = min(wait, r.timeout/4)
+		if pause := r.notBefore.Sub(r.now); pause > 0 {
+			wait = pause
+		}
+	} else if upload := r.latestSent.Sub(r.now); upload > stallTime/10 {
+		wait += upload
+	} else {
+		r.wake = r.latest.usable.Done()
+	}
+	r.stallsAt = r.now.Add(wait)
+}
+
+// interruption returns why the call must stop, or nil.
+func (r *retries) interruption(ctx context.Context) error {
+	if r.pool.ctx.Err() != nil {
+		return ErrClosed
+	}
+	if ctx.Err() == nil && !r.now.Before(r.deadline) {
+		return context.DeadlineExceeded
+	}
+	return ctx.Err()
+}
+
+// receive takes the result of an attempt while the call is running.
+func (r *retries) receive(ctx context.Context, result attemptResult) {
+	if result.response == nil {
+		r.now = time.Now()
+	}
+	if result.response == nil && result.failure == nil && r.interruption(ctx) == nil {
+		r.attempts.start(ctx, result.conn, result.resendOn, r.now)
+		return
+	}
+	result.conn.users.Done()
+	r.record(result)
+	if result.failure != nil && r.interruption(ctx) == nil && !r.shouldRetry(result) {
+		r.failure = result.failure
 	}
 }
 
 // startNext starts an attempt, or ends the round. It returns a channel to wait on, or an error that ends the call.
-func (r *retries) startNext(attempt func(*connection)) (<-chan struct{}, *Error) {
-	conn, changed := r.pool.pick(r.kind, r.tried, time.Since(r.start) < r.timeout/2)
+func (r *retries) startNext(ctx context.Context) (<-chan struct{}, *Error) {
+	conn, changed := r.pool.pick(r.kind, r.tried, r.now.Sub(r.start) < r.timeout/2)
 	if conn != nil {
 		r.tried = append(r.tried, conn)
-		r.latest, r.latestSent, r.latestBytes = conn, time.Now().Add(r.uploadTime), conn.received.Load()
+		r.latest, r.latestSent, r.latestBytes = conn, r.now.Add(r.uploadTime), conn.received.Load()
 		r.running++
-		go attempt(conn)
+		route := sharedRoute
+		if r.wasOverdue {
+			// Behind a proxy, the stream may lead to a frozen node while unary calls reach others.
+			route = unaryRoute
+		}
+		r.attempts.start(ctx, conn, route, r.now)
 		return nil, nil
 	}
 	if r.running == 0 {
@@ -180,7 +261,7 @@ func (r *retries) startNext(attempt func(*connection)) (<-chan struct{}, *Error)
 func (r *retries) record(result attemptResult) {
 	r.running--
 	if result.failure == nil {
-		r.response = result.response
+		r.response = cmp.Or(r.response, result.response)
 		return
 	}
 	r.pool.report(r.kind, result.conn, result.failure)
@@ -231,4 +312,12 @@ func (r *retries) stalled() {
 	if !r.wasOverdue && !isDownloading && time.Since(r.latestSent) >= min(overdueTime, r.timeout/2) {
 		r.latest, r.wasOverdue = nil, true
 	}
+}
+
+// earliest ignores a limit that is zero.
+func earliest(t, limit time.Time) time.Time {
+	if limit.IsZero() || t.Before(limit) {
+		return t
+	}
+	return limit
 }

@@ -175,7 +175,11 @@ func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 	client := connect(t, holdfast.Config{
 		Endpoints: append([]string{freeAddress()}, shared.endpoints...), Region: "r1", DialOptions: []grpc.DialOption{lastingLeases},
 	})
+	streaming := connect(t, holdfast.Config{Endpoints: shared.endpoints[:1], NearCache: &holdfast.NearCache{}})
+	set(t, streaming, key+"near", "v")
+	awaitNear(t, streaming, key+"near", "v")
 	ended, loading := make(chan error), make(chan struct{})
+	go func() { ended <- second(streaming.Get(ctx, "origin/endless-close")) }()
 	go func() {
 		_, err := client.Get(ctx, "origin/endless-close")
 		ended <- err
@@ -189,8 +193,9 @@ func TestCloseEndsCallsAndGoroutines(t *testing.T) {
 	for _, last = range client.Watch(ctx, holdfast.Key(key)) {
 		check(t, client.Close())
 	}
+	check(t, streaming.Close())
 	_, err := client.Set(ctx, key, nil)
-	for _, err := range []error{last, <-ended, <-ended, err} {
+	for _, err := range []error{last, <-ended, <-ended, <-ended, err} {
 		fails(t, err, holdfast.ErrClosed)
 	}
 	until(t, "the client's goroutines have ended", func() bool {

@@ -36,7 +36,10 @@ type Config struct {
 	Timeout time.Duration
 	// Logger receives the failures that no call returns. Defaults to [slog.Default].
 	Logger *slog.Logger
-	// DialOptions are added to every connection, for example for tracing.
+	// NearCache keeps results in the client's memory. It is off if nil, and &NearCache{} has the defaults.
+	NearCache *NearCache
+	// DialOptions are added to every connection, for example for tracing. Only gRPC can apply them, so calls are then
+	// unary RPCs, which cost several times the CPU. The reads that a NearCache may keep use a streaming RPC instead.
 	DialOptions []grpc.DialOption
 }
 
@@ -66,10 +69,19 @@ func New(config Config) (*Client, error) {
 	if config.Timeout < 0 {
 		return nil, invalid("Config.Timeout is %v; use a positive duration, or 0 for the default", config.Timeout)
 	}
+	if near := config.NearCache; near != nil {
+		config.NearCache = &NearCache{cmp.Or(near.MaxBytes, 64<<20), cmp.Or(near.MaxStaleness, 2*time.Second)}
+		if near.MaxBytes < 0 {
+			return nil, invalid("NearCache.MaxBytes is %d; use a positive size, or 0 for the default", near.MaxBytes)
+		}
+		if config.NearCache.MaxStaleness < minStaleness {
+			return nil, invalid("NearCache.MaxStaleness is %v; use at least %v, or 0 for the default", near.MaxStaleness, minStaleness)
+		}
+	}
 	config.Timeout = cmp.Or(config.Timeout, 5*time.Second)
 	config.Logger = cmp.Or(config.Logger, slog.Default())
 	config.TLS = config.TLS.Clone()
-	return &Client{pool: newPool(config), ids: newRequestIDs(), tasks: newTasks(), loads: &loadState{}, session: &session{}}, nil
+	return &Client{pool: newPool(config), ids: newRequestIDs(), tasks: newTasks(), loads: &loadState{}, session: newSession()}, nil
 }
 
 // Close cancels running loads, releases their leases and closes the connections, for all sessions of the client.

@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 		switch r.URL.Path {
 		case "/slow":
 			time.Sleep(originDelay)
-		case "/endless-close", "/endless-deadline":
+		case "/endless-callers", "/endless-close", "/endless-deadline":
 			<-r.Context().Done()
 		case "/absent":
 			w.WriteHeader(http.StatusNotFound)

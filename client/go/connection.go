@@ -18,10 +18,13 @@ import (
 // maxMessageBytes is the nodes' limit in both directions.
 const maxMessageBytes = 10 << 20
 
+const userAgent = "holdfast-go/" + Version
+
 // Shuffling lets a new connection leave a silent address of a DNS name that has several.
 const serviceConfig = `{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}`
 
-// connection is a gRPC channel to one address. A failed connection gets no new attempts, and stays open for its users.
+// connection is a gRPC channel to one address, and the Exchange streams beside it. A failed connection gets no new
+// attempts, and stays open for its users.
 type connection struct {
 	*grpc.ClientConn
 	node *node
@@ -29,13 +32,17 @@ type connection struct {
 	usable context.Context
 	fail   context.CancelCauseFunc
 	users  sync.WaitGroup
-	// received counts bytes, and lastHeard is the time of the latest. They tell a slow link from a silent node.
-	received  atomic.Int64
-	lastHeard atomic.Pointer[time.Time]
+	lanes  [unaryRoute]lane
+	// resolved is the IP address and port that the channel has last reached.
+	resolved atomic.Pointer[string]
+	// received counts the bytes of all sockets, and heard follows the channel's. They tell a slow link from a silent node.
+	received atomic.Int64
+	heard    meter
 }
 
-func dial(ctx context.Context, n *node, config Config) (*connection, error) {
-	c := &connection{node: n}
+func dial(ctx context.Context, p *pool, n *node) (*connection, error) {
+	c, config := &connection{node: n}, &p.config
+	c.lanes = [...]lane{sharedRoute: {pool: p, conn: c, valueBytesMax: maxSharedBytes}, bulkRoute: {pool: p, conn: c}}
 	transport := insecure.NewCredentials()
 	if config.TLS != nil {
 		transport = credentials.NewTLS(config.TLS)
@@ -43,7 +50,7 @@ func dial(ctx context.Context, n *node, config Config) (*connection, error) {
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
 		grpc.WithContextDialer(c.open),
-		grpc.WithUserAgent("holdfast-go/" + Version),
+		grpc.WithUserAgent(userAgent),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDefaultServiceConfig(serviceConfig),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes)),
@@ -68,12 +75,7 @@ func (c *connection) check(silence time.Duration) *Error {
 	defer cancel()
 	go func() {
 		defer cancel()
-		for left := silence; left > 0 && sleep(ctx, left, nil); {
-			left = 0
-			if heard := c.lastHeard.Load(); heard != nil {
-				left = silence - time.Since(*heard)
-			}
-		}
+		c.heard.awaitSilence(ctx, silence, nil)
 	}()
 	response, err := grpc_health_v1.NewHealthClient(c).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
 	switch failure := fromStatus(err); {
@@ -89,29 +91,53 @@ func (c *connection) check(silence time.Duration) *Error {
 }
 
 func (c *connection) open(ctx context.Context, address string) (net.Conn, error) {
+	socket, err := c.openMetered(ctx, address, &c.heard)
+	if err == nil {
+		c.resolved.Store(&address)
+	}
+	return socket, err
+}
+
+func (c *connection) openMetered(ctx context.Context, address string, heard *meter) (net.Conn, error) {
 	socket, err := new(net.Dialer).DialContext(ctx, "tcp", address)
 	if err != nil {
 		return nil, err
 	}
-	c.record(0)
-	return meteredSocket{socket, c}, nil
+	heard.record()
+	return meteredSocket{socket, c, heard}, nil
 }
 
-func (c *connection) record(bytes int) {
-	now := time.Now()
-	c.lastHeard.Store(&now)
-	c.received.Add(int64(bytes))
+// meter has the time at which a socket last received something.
+type meter struct{ sinceProcessStart atomic.Int64 }
+
+func (m *meter) record() { m.sinceProcessStart.Store(int64(time.Since(processStart))) }
+
+// awaitSilence returns true once nothing has been received for the given time, counted from now at the earliest. It
+// returns false if the context ends or the channel is closed first.
+func (m *meter) awaitSilence(ctx context.Context, silence time.Duration, answered <-chan struct{}) bool {
+	for left := silence; left > 0; left = silence - time.Since(processStart) + time.Duration(m.sinceProcessStart.Load()) {
+		select {
+		case <-time.After(left):
+		case <-answered:
+			return false
+		case <-ctx.Done():
+			return false
+		}
+	}
+	return true
 }
 
 type meteredSocket struct {
 	net.Conn
 	owner *connection
+	heard *meter
 }
 
 func (s meteredSocket) Read(buffer []byte) (int, error) {
 	n, err := s.Conn.Read(buffer)
 	if n > 0 {
-		s.owner.record(n)
+		s.heard.record()
+		s.owner.received.Add(int64(n))
 	}
 	return n, err
 }

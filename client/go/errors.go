@@ -5,12 +5,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"strings"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	pb "holdfast/v1"
 )
 
 // Test for these with [errors.Is]. An error can match several, and also [context.Canceled] or
@@ -145,8 +148,21 @@ func fromStatus(err error) *Error {
 	return e
 }
 
+func fromKeyError(e *pb.KeyError) *Error {
+	failure := &Error{Code: codes.Code(e.Code), Reason: e.Reason, Message: e.Message, Metadata: map[string]string{}}
+	maps.Copy(failure.Metadata, e.Metadata)
+	if e.Upstream != "" {
+		failure.Metadata["upstream"] = e.Upstream
+	}
+	failure.RetryAfter = e.RetryAfter.AsDuration()
+	return failure
+}
+
 // reasonOf returns the node's reason for an error, or "".
 func reasonOf(err error) string {
+	if err == nil {
+		return ""
+	}
 	var failure *Error
 	if !errors.As(err, &failure) {
 		return ""

@@ -114,10 +114,12 @@ func TestLostResponseIsAppliedOnce(t *testing.T) {
 	balancer := newLink(t, shared.endpoints...)
 	client := connect(t, holdfast.Config{Endpoints: []string{balancer.address}})
 	version := set(t, client, key, "1")
+	awaitCarrier(t, client, key, "socket")
+	connections := balancer.connections.Load()
 	balancer.mute()
 	// A second application would conflict with the first.
 	set(t, client, key, "2", holdfast.IfVersion(version))
-	equal(t, balancer.connections.Load() > 1, true)
+	equal(t, balancer.connections.Load() > connections, true)
 }
 
 func TestErrorTellsWhetherAWriteMayHaveHappened(t *testing.T) {
@@ -125,6 +127,7 @@ func TestErrorTellsWhetherAWriteMayHaveHappened(t *testing.T) {
 	near := newLink(t, shared.endpoints[0])
 	client := connect(t, holdfast.Config{Endpoints: []string{near.address}})
 	set(t, client, key, "1")
+	awaitCarrier(t, client, key, "socket")
 	near.muteAll()
 	brief, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
@@ -143,6 +146,7 @@ func TestShortDeadlinesLeaveASilentNode(t *testing.T) {
 	near := newLink(t, shared.endpoints[0])
 	client := connect(t, holdfast.Config{Endpoints: []string{near.address, shared.endpoints[1]}})
 	set(t, client, key, "v")
+	awaitCarrier(t, client, key, "socket")
 	near.muteAll()
 	until(t, "a read succeeds", func() bool {
 		brief, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
@@ -164,12 +168,13 @@ func TestLargeValueCrossesASlowLinkOnce(t *testing.T) {
 	slow := newLink(t, shared.endpoints[0])
 	client := connect(t, holdfast.Config{Endpoints: []string{slow.address}})
 	set(t, client, key, "v")
-	connections := slow.connections.Load()
+	awaitCarrier(t, client, key, "socket")
+	ended := slow.ended.Load()
 	slow.bytesPerSecond.Store(2_500_000 / 8)
 	value := strings.Repeat("x", 1_000_000)
 	set(t, client, key, value)
 	equal(t, string(get(t, client, key).Value), value)
-	equal(t, slow.connections.Load(), connections)
+	equal(t, slow.ended.Load(), ended)
 	equal(t, slow.carried.Load()/100_000, 20)
 }
 

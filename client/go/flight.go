@@ -104,7 +104,7 @@ func (f *flight) obtain(err error) outcome {
 		} else if err != nil {
 			return outcome{err: err, owner: f.loader, audience: ownerOnly}
 		}
-		stored, _ := found(response.Answer, response.Replica, tokenOf(response.Token))
+		stored := resultOf(response, asked).Entry
 		if f.hasResponse, f.fallback = true, nil; stored.Value != nil && stored.State != Placeholder {
 			f.fallback = &stored
 		}

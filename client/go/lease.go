@@ -91,11 +91,11 @@ func sendLeaseRequest(ctx context.Context, l *loader, nodeWaits, isProbe bool) l
 		onMiss = pb.FetchOnMiss_FETCH_ON_MISS_SYNC
 	}
 	start := time.Now()
-	response, err := client.get(ctx, writeCall, &pb.GetRequest{
+	response, err := client.startGet(ctx, client.pool.termsOf(ctx, writeCall), &pb.GetRequest{
 		Key: []byte(l.key), Token: client.session.token(), FetchOnMiss: onMiss,
 		Lease: true, LeaseTimeout: durationpb.New(l.leaseTimeout), LeaseRenewal: durationpb.New(leaseRenewal),
 		AcceptNotFound: l.acceptsNotFound, RequestId: &pb.RequestId{Client: randomClientID(), Seq: 1},
-	})
+	}).response(ctx)
 	reply := leaseReply{response: response, err: err}
 	switch granted := response.GetLease(); granted.GetState() {
 	case pb.LeaseState_LEASE_STATE_WON:
@@ -123,7 +123,7 @@ func (l *lease) renew(ctx context.Context) {
 		}
 		// The timeout keeps the next renewal on time.
 		attempt, cancel := context.WithTimeout(ctx, l.renewEvery)
-		response, _ := call(attempt, l.client.pool, writeCall, pb.CacheServiceClient.Get, request)
+		response, _ := call(attempt, l.client.pool, l.client.pool.termsOf(attempt, writeCall), pb.CacheServiceClient.Get, request)
 		cancel()
 		if response.GetLease().GetState() == pb.LeaseState_LEASE_STATE_HELD {
 			return

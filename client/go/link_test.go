@@ -15,6 +15,7 @@ type link struct {
 	// mutedBelow discards the responses on the connections with a lower number, counted from 0.
 	mutedBelow  atomic.Int64
 	connections atomic.Int64
+	ended       atomic.Int64
 	carried     atomic.Int64
 }
 
@@ -49,6 +50,7 @@ func (l *link) mute() { l.mutedBelow.Store(l.connections.Load()) }
 func (l *link) muteAll() { l.mutedBelow.Store(1 << 62) }
 
 func (l *link) carry(source, sink net.Conn, isMuted func() bool) {
+	defer l.ended.Add(1)
 	defer sink.Close()
 	buffer := make([]byte, 16<<10)
 	var free time.Time

@@ -95,6 +95,9 @@ func (c *Client) Load(
 	if load == nil {
 		return Entry{}, invalid("Load needs a load function")
 	}
+	if hit := (Result{}); c.loadNear(ctx, key, true, &hit) {
+		return hit.Entry, hit.Err
+	}
 	return getOrLoad(ctx, &loader{client: c, key: key, load: load, acceptsNotFound: true}, options)
 }
 
@@ -104,6 +107,9 @@ func (c *Client) GetOrLoad(
 ) (Entry, error) {
 	if load == nil {
 		return Entry{}, invalid("GetOrLoad needs a load function")
+	}
+	if hit := (Result{}); c.loadNear(ctx, key, false, &hit) {
+		return hit.Entry, nil
 	}
 	loadValue := func(ctx context.Context) (Loaded[[]byte], error) {
 		value, err := load(ctx)

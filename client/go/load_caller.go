@@ -6,10 +6,6 @@ import (
 	"context"
 	"errors"
 	"time"
-
-	"google.golang.org/protobuf/proto"
-
-	pb "holdfast/v1"
 )
 
 // These end a caller's wait for a flight. No call returns them.
@@ -32,6 +28,8 @@ type caller struct {
 	scope *loadScope
 	// fallback is the old value that the call returns if it gets no newer one.
 	fallback *Entry
+	// stopRead cancels a read that continues in the background. It is nil until there is one.
+	stopRead context.CancelFunc
 
 	// The mutex of the caller's group guards these. run is final once the caller has left or the group is closed. A
 	// caller that has one never starts over, so its function runs at most once.
@@ -59,6 +57,10 @@ func getOrLoad(ctx context.Context, l *loader, options []LoadOption) (Entry, err
 		c.warn("a load failed; serving the old value", o.err)
 		o = outcome{entry: *c.fallback}
 	}
+	if c.fallback != nil && o.entry.IsVerified && o.entry.Answer == c.fallback.Answer {
+		// The entry was read at some time during the call.
+		o.entry.VerifiedWithin += elapsedSince(c.arrival)
+	}
 	if o.isStale || o.entry.State == Stale || o.entry.State == StaleOnError {
 		c.scope.taint()
 	}
@@ -71,9 +73,10 @@ func getOrLoad(ctx context.Context, l *loader, options []LoadOption) (Entry, err
 func (c *caller) attempt() outcome {
 	c.fallback = nil
 	halfway := halfwayToDeadline(c.ctx)
-	reading, cancel := context.WithTimeout(c.ctx, c.client.pool.config.Timeout)
-	defer cancel()
-	read, pending := c.read(reading, halfway)
+	read, pending := c.read(halfway)
+	if c.stopRead != nil {
+		defer c.stopRead()
+	}
 	if c.followsChange && (read.State == Stale || read.State == StaleOnError) {
 		// This is that load's value, and the caller needs the next one.
 		read = Result{Err: ErrNotFound}
@@ -181,7 +184,7 @@ func (c *caller) take(f *flight, o outcome) outcome {
 		c.followsChange = f.predates(c)
 		return noResult(errStartOver)
 	}
-	o.entry.Value, o.entry.Replica = bytes.Clone(o.entry.Value), proto.Clone(o.entry.Replica).(*pb.Replica)
+	o.entry.Value, o.entry.Replica = bytes.Clone(o.entry.Value), copyReplica(o.entry.Replica)
 	return o
 }
 

@@ -5,9 +5,14 @@ import (
 	"time"
 )
 
+// loadNear sets the result and returns true if the near cache has a hit. Its entries are never due for a refresh.
+func (c *Client) loadNear(ctx context.Context, key string, acceptsNotFound bool, result *Result) bool {
+	return c.usesNear(ctx, nil) && c.pool.near.get(key, c.session, result) && (result.Err == nil || acceptsNotFound)
+}
+
 // read reads the key. If it stops waiting for the response, the result has errNoResponse, and the channel delivers the
-// real one.
-func (c *caller) read(ctx context.Context, halfway time.Time) (Result, <-chan Result) {
+// real one. The caller must call stopRead when it has no more use for that.
+func (c *caller) read(halfway time.Time) (Result, <-chan Result) {
 	client, key, reads := c.client, c.key, &c.client.loads.reads
 	if failure, _ := client.pool.outage(); failure != nil {
 		// There is no connection to send a read on.
@@ -15,20 +20,39 @@ func (c *caller) read(ctx context.Context, halfway time.Time) (Result, <-chan Re
 		return Result{Err: failure}, nil
 	}
 	isOutage, isProbe := reads.begin()
+	var get runningGet
+	if !isProbe {
+		get = startLoadRead(c.ctx, client, key)
+	}
+	// Most reads end here, and need no context or goroutine of their own.
+	if !isOutage && get.call.await(c.ctx, earliest(get.start.Add(reconnectWait), halfway)) {
+		return record(get, get.result(c.ctx)), nil
+	}
+	return c.continueRead(get, isOutage, isProbe, halfway)
+}
+
+// continueRead waits for a slow read, or starts the probe of an outage.
+func (c *caller) continueRead(get runningGet, isOutage, isProbe bool, halfway time.Time) (Result, <-chan Result) {
+	client, key, start := c.client, c.key, get.start
+	if isProbe {
+		start = time.Now()
+	}
+	var ctx context.Context
+	ctx, c.stopRead = context.WithDeadline(c.ctx, start.Add(client.pool.config.Timeout))
 	if !isOutage && halfway.IsZero() {
-		return recordedGet(ctx, client, key), nil
+		return finishRead(ctx, get), nil
 	}
 	results := make(chan Result, 1)
 	if isProbe {
 		client.tasks.spawn(func() {
-			defer reads.endProbe()
+			defer client.loads.reads.endProbe()
 			probing, cancel := client.detach(ctx)
 			defer cancel()
 			defer context.AfterFunc(client.tasks.closing, cancel)()
-			results <- recordedGet(probing, client, key)
+			results <- finishRead(probing, startLoadRead(probing, client, key))
 		})
 	} else {
-		go func() { results <- recordedGet(ctx, client, key) }()
+		go func() { results <- finishRead(ctx, get) }()
 	}
 	var waited <-chan time.Time
 	if isOutage {
@@ -44,23 +68,34 @@ func (c *caller) read(ctx context.Context, halfway time.Time) (Result, <-chan Re
 	return Result{Err: errNoResponse}, results
 }
 
-func recordedGet(ctx context.Context, client *Client, key string) Result {
-	start := time.Now()
+func startLoadRead(ctx context.Context, client *Client, key string) runningGet {
+	terms, request := client.pool.termsOf(ctx, readCall), client.readRequest(nil)
+	terms.deadline = earliest(terms.deadline, terms.start.Add(client.pool.config.Timeout))
+	terms.isTracked, request.Key = client.usesNear(ctx, nil), []byte(key)
+	return client.startGet(ctx, terms, request)
+}
+
+func finishRead(ctx context.Context, get runningGet) Result {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	// A Get would wait its whole timeout for a node to return.
-	defer time.AfterFunc(reconnectWait, func() {
-		if failure, _ := client.pool.outage(); failure != nil {
+	limit := time.AfterFunc(reconnectWait-time.Since(get.start), func() {
+		if failure, _ := get.client.pool.outage(); failure != nil {
 			cancel(errNoResponse)
 		}
-	}).Stop()
-	entry, err := client.Get(ctx, key)
-	if err != nil && context.Cause(ctx) == errNoResponse {
+	})
+	defer limit.Stop()
+	result := get.result(ctx)
+	if result.Err != nil && context.Cause(ctx) == errNoResponse {
 		// The pool remembers this outage, and notices its end.
 		return Result{Err: errNoResponse}
 	}
-	client.loads.reads.record(err, start)
-	return Result{entry, err}
+	return record(get, result)
+}
+
+func record(get runningGet, result Result) Result {
+	get.client.loads.reads.record(result.Err, get.start)
+	return result
 }
 
 // halfwayToDeadline returns the zero time if the context has no deadline.

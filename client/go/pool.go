@@ -44,6 +44,9 @@ type pool struct {
 	ctx        context.Context
 	cancel     context.CancelFunc
 	goroutines sync.WaitGroup
+	// near is nil without a near cache.
+	near        *nearCache
+	idleRetries sync.Pool
 
 	mutex sync.Mutex
 	// nodes has the region's nodes first, then the endpoints, then the other members.
@@ -74,6 +77,9 @@ type node struct {
 
 func newPool(config Config) *pool {
 	p := &pool{config: config, changed: make(chan struct{}), isDiscovering: config.Region != ""}
+	if config.NearCache != nil {
+		p.near = &nearCache{limits: *config.NearCache, byKey: map[string]*nearEntry{}}
+	}
 	p.ctx, p.cancel = context.WithCancel(context.Background())
 	p.update(func() {
 		for index, address := range config.Endpoints {
@@ -99,7 +105,7 @@ func (p *pool) pick(kind callKind, tried []*connection, isPatient bool) (*connec
 		if n.conn == nil || n.conn.usable.Err() != nil || slices.Contains(tried, n.conn) {
 			continue
 		}
-		if n.failure == nil && time.Now().After(n.restUntil[kind]) {
+		if rest := n.restUntil[kind]; n.failure == nil && (rest.IsZero() || time.Until(rest) < 0) {
 			best = n.conn
 			break
 		}
@@ -234,7 +240,7 @@ func (p *pool) maintain(ctx context.Context, n *node) {
 	}
 	defer publish(nil, nil)
 	for failures := 0; ctx.Err() == nil; failures++ {
-		conn, err := dial(ctx, n, p.config)
+		conn, err := dial(ctx, p, n)
 		if err != nil {
 			publish(nil, &Error{Code: codes.Unavailable, Message: err.Error()})
 			sleep(ctx, backoff(failures), nil)
@@ -249,6 +255,8 @@ func (p *pool) maintain(ctx context.Context, n *node) {
 		for failure == nil {
 			select {
 			case <-n.probes:
+				conn.lanes[sharedRoute].probe()
+				conn.lanes[bulkRoute].probe()
 				failure = conn.check(silenceLimit)
 			case <-conn.usable.Done():
 				failure = fromStatus(context.Cause(conn.usable))

@@ -2,7 +2,7 @@ package holdfast
 
 import (
 	"context"
-	"maps"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -34,12 +34,19 @@ type Entry struct {
 	Age time.Duration
 	// Version is what [IfVersion] compares.
 	Version uint64
-	// Token is the position of the read. A watch [After] it gets every later change.
+	// Token is the position of the read. A watch [After] it gets every later change. For an entry that has long been in
+	// the near cache, the nodes may no longer have them.
 	Token Token
 	// Answer is the node's full answer, with the remaining TTL and the last error of the upstream.
 	Answer *pb.Answer
 	// Replica describes the node that served the read: its region and its lag.
 	Replica *pb.Replica
+	// VerifiedWithin bounds the staleness, if IsVerified: the entry reflects every write that was acknowledged more than
+	// this long before it was read. A node that cannot prove its lag gives no bound, and neither does a load function.
+	VerifiedWithin time.Duration
+	IsVerified     bool
+	// IsNear means that the entry came from the client's [NearCache]. Such an entry is always verified.
+	IsNear bool
 }
 
 // ReadOption changes a read. By default, a read sees everything that its session has read or written.
@@ -90,13 +97,14 @@ func NoCache() ReadOption {
 // Get reads a key, which may be any 1 to 1,024 bytes. If it has no value, the error is [ErrNotFound], and the entry's
 // State says why.
 func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (Entry, error) {
-	request := c.readRequest(options)
-	request.Key = []byte(key)
-	response, err := c.get(ctx, readCall, request)
-	if err != nil {
-		return Entry{}, err
+	usesNear := c.usesNear(ctx, options)
+	var result Result
+	if !usesNear || !c.pool.near.get(key, c.session, &result) {
+		terms, request := c.pool.termsOf(ctx, readCall), c.readRequest(options)
+		terms.isTracked, request.Key = usesNear, []byte(key)
+		result = c.startGet(ctx, terms, request).result(ctx)
 	}
-	return found(response.Answer, response.Replica, tokenOf(response.Token))
+	return result.Entry, result.Err
 }
 
 // Result is the outcome for one key of a batch. Err is what Get would return.
@@ -109,38 +117,60 @@ type Result struct {
 func (c *Client) BatchGet(ctx context.Context, keys []string, options ...ReadOption) ([]Result, error) {
 	get := c.readRequest(options)
 	shared := &pb.GetRequest{Consistency: get.Consistency, Token: get.Token, MaxStaleness: get.MaxStaleness, OnBehind: get.OnBehind}
-	if !proto.Equal(get, shared) {
+	if len(options) > 0 && !proto.Equal(get, shared) {
 		return nil, invalid("BatchGet takes only consistency options; use Get for the others")
 	}
 	if len(keys) == 0 {
 		return nil, nil
 	}
-	request := &pb.BatchGetRequest{Consistency: get.Consistency, Token: get.Token, MaxStaleness: get.MaxStaleness, OnBehind: get.OnBehind}
-	for _, key := range keys {
-		request.Keys = append(request.Keys, []byte(key))
+	// The node refuses a batch that is too long, whatever the near cache has.
+	terms, results := c.pool.termsOf(ctx, readCall), make([]Result, len(keys))
+	terms.isTracked = c.usesNear(ctx, options) && len(keys) <= maxBatchKeys
+	request := &pb.BatchGetRequest{Consistency: get.Consistency, MaxStaleness: get.MaxStaleness, OnBehind: get.OnBehind}
+	if request.Keys = c.serveNear(keys, results, terms.isTracked); len(request.Keys) == 0 {
+		return results, nil
 	}
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
-	response, err := call(ctx, c.pool, readCall, pb.CacheServiceClient.BatchGet, request)
+	request.Token = get.Token
+	response, err := call(ctx, c.pool, terms, pb.CacheServiceClient.BatchGet, request)
 	if err != nil {
 		c.session.forgetIfRefused(request.Token, err)
 		return nil, err
 	}
-	token := c.session.observe(response.Token)
-	results := make([]Result, len(response.Results))
-	for i, result := range response.Results {
-		if e := result.GetError(); e != nil {
-			failure := &Error{Code: codes.Code(e.Code), Reason: e.Reason, Message: e.Message, Metadata: map[string]string{}}
-			maps.Copy(failure.Metadata, e.Metadata)
-			if e.Upstream != "" {
-				failure.Metadata["upstream"] = e.Upstream
-			}
-			failure.RetryAfter, results[i].Err = e.RetryAfter.AsDuration(), failure
-		} else {
-			results[i].Entry, results[i].Err = found(result.GetAnswer(), response.Replica, token)
+	if len(response.Results) != len(request.Keys) {
+		return nil, &Error{Code: codes.Internal, Message: fmt.Sprintf("got %d results for %d keys", len(response.Results), len(request.Keys))}
+	}
+	c.session.observe(response.Token)
+	token, elapsed, remote := tokenOf(response.Token), elapsedSince(terms.start), response.Results
+	for i := range results {
+		result := &results[i]
+		if result.IsNear {
+			continue
 		}
+		if failure := remote[0].GetError(); failure != nil {
+			result.Err = fromKeyError(failure)
+		} else {
+			result.set(remote[0].GetAnswer(), response.Replica, token, elapsed)
+		}
+		remote = remote[1:]
 	}
 	return results, nil
+}
+
+// serveNear sets the results that the near cache has, and returns the other keys.
+func (c *Client) serveNear(keys []string, results []Result, usesNear bool) (rest [][]byte) {
+	var text []byte
+	for i, key := range keys {
+		if usesNear && c.pool.near.get(key, c.session, &results[i]) {
+			continue
+		}
+		if rest == nil {
+			// Keys tend to have similar lengths, so this is usually the only allocation for them.
+			rest, text = make([][]byte, 0, len(keys)-i), make([]byte, 0, (len(keys)-i)*min(len(key)+8, 128))
+		}
+		text = append(text, key...)
+		rest = append(rest, text[len(text)-len(key):])
+	}
+	return rest
 }
 
 func (c *Client) readRequest(options []ReadOption) *pb.GetRequest {
@@ -154,22 +184,58 @@ func (c *Client) readRequest(options []ReadOption) *pb.GetRequest {
 	return request
 }
 
-func (c *Client) get(ctx context.Context, kind callKind, request *pb.GetRequest) (*pb.GetResponse, error) {
-	ctx, cancel := c.withTimeout(ctx)
-	defer cancel()
-	response, err := call(ctx, c.pool, kind, pb.CacheServiceClient.Get, request)
-	c.session.forgetIfRefused(request.Token, err)
-	c.session.observe(response.GetToken())
+// runningGet is a Get that has started. It needs one call of response or result.
+type runningGet struct {
+	client  *Client
+	request *pb.GetRequest
+	start   time.Time
+	call    *retries
+}
+
+func (c *Client) startGet(ctx context.Context, terms callTerms, request *pb.GetRequest) runningGet {
+	return runningGet{c, request, terms.start, startCall(ctx, c.pool, terms, pb.CacheServiceClient.Get, request)}
+}
+
+func (g runningGet) response(ctx context.Context) (*pb.GetResponse, error) {
+	response, err := finishCall[*pb.GetResponse](ctx, g.call)
+	g.client.session.forgetIfRefused(g.request.Token, err)
+	g.client.session.observe(response.GetToken())
 	return response, err
 }
 
-func found(answer *pb.Answer, replica *pb.Replica, token Token) (Entry, error) {
-	entry := Entry{
-		Value: answer.GetValue(), ContentType: answer.GetContentType(), State: answer.GetState(), Version: answer.GetVersion(),
-		Age: time.Duration(answer.GetAgeMs()) * time.Millisecond, Token: token, Answer: answer, Replica: replica,
+func (g runningGet) result(ctx context.Context) Result {
+	response, err := g.response(ctx)
+	if err != nil {
+		return Result{Err: err}
 	}
-	if entry.Value == nil {
-		return entry, ErrNotFound
+	return resultOf(response, g.start)
+}
+
+func resultOf(response *pb.GetResponse, asked time.Time) (result Result) {
+	result.set(response.Answer, response.Replica, tokenOf(response.Token), elapsedSince(asked))
+	return result
+}
+
+// set takes the answer to a request that was sent the elapsed time ago.
+func (r *Result) set(answer *pb.Answer, replica *pb.Replica, token Token, elapsed time.Duration) {
+	r.Value, r.ContentType, r.State, r.Version = answer.GetValue(), answer.GetContentType(), answer.GetState(), answer.GetVersion()
+	r.Age, r.Token, r.Answer, r.Replica = milliseconds(answer.GetAgeMs()), token, answer, replica
+	if replica != nil && replica.ReplicaLagMs != nil {
+		r.VerifiedWithin, r.IsVerified = milliseconds(*replica.ReplicaLagMs)+elapsed, true
 	}
-	return entry, nil
+	if r.Value == nil {
+		r.Err = ErrNotFound
+	}
+}
+
+// copyReplica is a faster proto.Clone.
+func copyReplica(r *pb.Replica) *pb.Replica {
+	if r == nil {
+		return nil
+	}
+	own := &pb.Replica{NodeId: r.NodeId, Region: r.Region, Role: r.Role, Revision: r.Revision, Stale: r.Stale}
+	if r.ReplicaLagMs != nil {
+		own.ReplicaLagMs = proto.Uint64(*r.ReplicaLagMs)
+	}
+	return own
 }

@@ -51,11 +51,15 @@ func TestTLSAndTokens(t *testing.T) {
 	}
 	client := connect(t, config)
 	set(t, client, "app/key", "v")
+	// Without a region, the first node is the endpoint.
+	config.Region = ""
+	client = connect(t, config)
+	awaitCarrier(t, client, "app/key", "socket")
 	_, err = client.Set(t.Context(), "other", nil)
 	fails(t, err, holdfast.ErrDenied)
 	equal(t, errors.Is(err, holdfast.ErrOutcomeUnknown), false)
 
-	config.AuthToken = "wrong"
+	config.Region, config.AuthToken = "r0", "wrong"
 	_, err = connect(t, config).Set(t.Context(), "app/key", nil)
 	fails(t, err, holdfast.ErrDenied)
 	equal(t, errors.Is(err, holdfast.ErrOutcomeUnknown), false)
@@ -64,7 +68,10 @@ func TestTLSAndTokens(t *testing.T) {
 	_, err = connect(t, config).Get(t.Context(), "app/key")
 	fails(t, err, holdfast.ErrDenied)
 	config.TLS.Certificates = []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: private}}
-	set(t, connect(t, config), "app/key", "v")
+	config.Region = ""
+	client = connect(t, config)
+	awaitCarrier(t, client, "app/key", "socket")
+	set(t, client, "app/key", "v")
 
 	config.TLS = &tls.Config{RootCAs: roots, ServerName: "other.test"}
 	_, err = connect(t, config).Get(t.Context(), "app/key")

@@ -1,11 +1,13 @@
 package holdfast
 
 import (
+	"bytes"
 	"encoding/base64"
 	"encoding/binary"
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 )
 
 // Token is a position in the cluster's history. It is text that fits a header or a cookie, and that the command line
@@ -15,7 +17,7 @@ type Token string
 // NewSession returns a client that shares c's connections, and has seen nothing. It needs no Close of its own.
 func (c *Client) NewSession() *Client {
 	other := *c
-	other.session = &session{}
+	other.session = newSession()
 	return &other
 }
 
@@ -39,18 +41,18 @@ func tokenOf(raw []byte) Token {
 
 func (t Token) decode() ([]byte, error) {
 	raw, err := base64.RawURLEncoding.DecodeString(string(t))
-	if t != "" && (err != nil || parseToken(raw) == nil) {
+	if t != "" && (err != nil || parseToken(raw, nil) == nil) {
 		return nil, invalid("%.64q is not a session token", t)
 	}
 	return raw, nil
 }
 
-// parseToken returns the epoch, followed by pairs of a number and a revision. It returns nil if raw is not a token.
-func parseToken(raw []byte) []uint64 {
+// parseToken appends the epoch to the empty values, and then pairs of a number and a revision. It returns nil if raw is not
+// a token.
+func parseToken(raw []byte, values []uint64) []uint64 {
 	if len(raw) == 0 || raw[0] != tokenFormat {
 		return nil
 	}
-	var values []uint64
 	for raw = raw[1:]; len(raw) > 0; {
 		value, length := binary.Uvarint(raw)
 		isNumber := len(values)%2 == 1
@@ -65,31 +67,92 @@ func parseToken(raw []byte) []uint64 {
 	return values
 }
 
+// position is the parsed token that says which changes the entries of a stream reflect.
+type position struct {
+	raw    []byte
+	values []uint64
+}
+
+// parsePosition returns nil if raw is not a token.
+func parsePosition(raw []byte) *position {
+	if values := parseToken(raw, nil); values != nil {
+		return &position{raw, values}
+	}
+	return nil
+}
+
+var sessionIdentities atomic.Uint64
+
 // session merges tokens, as GetRequest.token in cache.proto describes.
 type session struct {
+	// identity is unique in the process, and changes when the session forgets what it has observed.
+	identity atomic.Uint64
+	// coveredBy caches the last position that has passed isCoveredBy. It is nil after a change.
+	coveredBy atomic.Pointer[position]
+
 	mutex     sync.Mutex
 	epoch     uint64
 	revisions map[uint64]uint64
 	// encoded caches the token. It is nil after a change.
 	encoded []byte
+	// lastObserved is a token that changes nothing. The replies of one message share theirs.
+	lastObserved []byte
 }
 
-func (s *session) observe(raw []byte) Token {
-	values := parseToken(raw)
+func newSession() *session {
+	s := &session{}
+	s.identity.Store(sessionIdentities.Add(1))
+	return s
+}
+
+// observe keeps raw, which must not change afterwards.
+func (s *session) observe(raw []byte) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
+	if bytes.Equal(raw, s.lastObserved) {
+		return
+	}
+	var space [65]uint64
+	values := parseToken(raw, space[:0])
 	if values == nil || values[0] < s.epoch {
-		return tokenOf(raw)
+		return
 	}
 	if values[0] > s.epoch || s.revisions == nil {
-		s.epoch, s.revisions, s.encoded = values[0], map[uint64]uint64{}, nil
+		s.epoch, s.revisions = values[0], map[uint64]uint64{}
+		s.changed()
 	}
-	for pair := range slices.Chunk(values[1:], 2) {
-		if revision, ok := s.revisions[pair[0]]; !ok || revision < pair[1] {
-			s.revisions[pair[0]], s.encoded = pair[1], nil
+	for i := 1; i < len(values); i += 2 {
+		if revision, ok := s.revisions[values[i]]; !ok || revision < values[i+1] {
+			s.revisions[values[i]] = values[i+1]
+			s.changed()
 		}
 	}
-	return tokenOf(raw)
+	s.lastObserved = raw
+}
+
+// changed needs the mutex.
+func (s *session) changed() {
+	s.encoded, s.lastObserved = nil, nil
+	s.coveredBy.Store(nil)
+}
+
+// isCoveredBy reports whether the position has reached the session's revision in each shard that it names.
+func (s *session) isCoveredBy(p *position) bool {
+	if s.coveredBy.Load() == p {
+		return true
+	}
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if s.revisions != nil && s.epoch != p.values[0] {
+		return false
+	}
+	for pair := range slices.Chunk(p.values[1:], 2) {
+		if s.revisions[pair[0]] > pair[1] {
+			return false
+		}
+	}
+	s.coveredBy.Store(p)
+	return true
 }
 
 func (s *session) token() []byte {
@@ -112,7 +175,9 @@ func (s *session) forgetIfRefused(sent []byte, err error) {
 	}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	if values := parseToken(sent); values != nil && values[0] == s.epoch {
-		s.epoch, s.revisions, s.encoded = 0, nil, nil
+	if values := parseToken(sent, nil); values != nil && values[0] == s.epoch {
+		s.epoch, s.revisions = 0, nil
+		s.changed()
+		s.identity.Store(sessionIdentities.Add(1))
 	}
 }

@@ -144,7 +144,7 @@ func write[Request proto.Message, Response interface{ GetToken() []byte }](
 		return response, interrupted(ctx.Err(), nil)
 	}
 	defer c.ids.end(*id)
-	response, err = call(ctx, c.pool, writeCall, send, request)
+	response, err = call(ctx, c.pool, c.pool.termsOf(ctx, writeCall), send, request)
 	c.session.observe(response.GetToken())
 	return response, err
 }

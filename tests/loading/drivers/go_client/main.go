@@ -19,7 +19,7 @@ import (
 type command struct {
 	Op, Client, Key, Value, Kind string
 	ID, Rounds, Repeat           int
-	Tags                         []string
+	Tags, Keys                   []string
 	Released, Error              bool
 	Foreground                   *bool
 	Inner                        *command
@@ -71,7 +71,7 @@ func main() {
 		c := command{Repeat: 1}
 		check(input.Decode(&c))
 		if c.Client != "" && clients[c.Client] == nil {
-			client, err := holdfast.New(holdfast.Config{Endpoints: os.Args[1:]})
+			client, err := holdfast.New(holdfast.Config{Endpoints: os.Args[1:], NearCache: nearCacheOf(c.Client)})
 			check(err)
 			clients[c.Client] = client
 		}
@@ -89,6 +89,10 @@ func main() {
 			finishes[c.ID] <- c
 		case "cancel":
 			cancels[c.ID]()
+		case "get":
+			go get(clients[c.Client], c)
+		case "batch":
+			go batch(clients[c.Client], c)
 		case "write":
 			go write(clients[c.Client], c)
 		case "collect":
@@ -97,6 +101,37 @@ func main() {
 			compare(clients[c.Client], c)
 		}
 	}
+}
+
+func nearCacheOf(client string) *holdfast.NearCache {
+	switch {
+	case strings.HasPrefix(client, "near-small"):
+		return &holdfast.NearCache{MaxBytes: 65536}
+	case strings.HasPrefix(client, "near"):
+		return &holdfast.NearCache{}
+	}
+	return nil
+}
+
+func get(client *holdfast.Client, c command) {
+	entry, err := client.Get(context.Background(), c.Key)
+	result := describe(entry, err)
+	clear(entry.Value)
+	emit("result", c.ID, result)
+}
+
+func batch(client *holdfast.Client, c command) {
+	results, err := client.BatchGet(context.Background(), c.Keys)
+	if err != nil {
+		emit("result", c.ID, fields{"error": err.Error()})
+		return
+	}
+	described := []fields{}
+	for _, result := range results {
+		described = append(described, describe(result.Entry, result.Err))
+		clear(result.Value)
+	}
+	emit("result", c.ID, fields{"results": described})
 }
 
 func call(ctx context.Context, client *holdfast.Client, c command) ([]byte, error) {
@@ -188,6 +223,17 @@ func (c command) entryOptions() []holdfast.EntryOption {
 }
 
 func describe(entry holdfast.Entry, err error) fields {
+	result := describeOutcome(entry, err)
+	if result["state"] != nil {
+		result["near"] = entry.IsNear
+	}
+	if entry.IsVerified {
+		result["verified_ms"] = entry.VerifiedWithin.Seconds() * 1000
+	}
+	return result
+}
+
+func describeOutcome(entry holdfast.Entry, err error) fields {
 	var cause *loaderError
 	switch {
 	case err == nil:
@@ -195,6 +241,8 @@ func describe(entry holdfast.Entry, err error) fields {
 		return fields{"state": state, "value": string(entry.Value[:min(len(entry.Value), 100)]), "size": len(entry.Value)}
 	case errors.Is(err, holdfast.ErrNotFound) && entry.State == holdfast.Negative:
 		return fields{"state": "not_found"}
+	case errors.Is(err, holdfast.ErrNotFound):
+		return fields{"state": "miss"}
 	case errors.Is(err, holdfast.ErrUpstream) && errors.As(err, &cause):
 		return fields{"error": "failing", "cause": "loader"}
 	case errors.Is(err, holdfast.ErrUpstream):
