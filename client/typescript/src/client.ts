@@ -2,7 +2,9 @@
 
 import type * as grpc from "@grpc/grpc-js";
 import { Loads } from "./load";
+import { NearCache } from "./near";
 import { describeUnknown, NAMES } from "./options";
+import { Reads } from "./reads";
 import { Session } from "./session";
 import { settings } from "./settings";
 import { stubChanges } from "./stub-writes";
@@ -15,25 +17,30 @@ const STUB_KEEPALIVE = { "grpc.keepalive_time_ms": 5000, "grpc.keepalive_timeout
 /** A client of one cluster. Create one and share it. It connects on the first call. */
 export class Client extends Session {
   readonly #transport: Transport;
+  readonly #reads: Reads;
   readonly #loads: Loads;
   readonly #stubs = new Map<unknown, { stub: grpc.Client; dialer: Dialer }>();
 
   /** @param endpoints `host:port` addresses in order of preference, as an array or separated by commas. */
   constructor(endpoints: string | readonly string[], options: ClientOptions = {}) {
     const transport = new Transport(settings(endpoints, options));
-    const loads = new Loads(transport);
-    super(transport, loads);
+    const { nearCache } = transport.settings;
+    const reads = new Reads(transport, nearCache && new NearCache(nearCache));
+    const loads = new Loads(transport, reads);
+    super(transport, reads, loads);
     this.#transport = transport;
+    this.#reads = reads;
     this.#loads = loads;
-    const tls = typeof options.tls === "object" ? (options.tls ?? {}) : {};
-    for (const unknown of [describeUnknown("Client", options, NAMES.client), describeUnknown("tls", tls, NAMES.tls)]) {
+    const nested = (name: "tls" | "nearCache") =>
+      describeUnknown(name, typeof options[name] === "object" ? (options[name] ?? {}) : {}, NAMES[name]);
+    for (const unknown of [describeUnknown("Client", options, NAMES.client), nested("tls"), nested("nearCache")]) {
       if (unknown) transport.warnOnce(unknown);
     }
   }
 
   /** Returns a separate session on the same connections. It continues from `sessionToken`, if given. */
   session(sessionToken = ""): Session {
-    const session = new Session(this.#transport, this.#loads);
+    const session = new Session(this.#transport, this.#reads, this.#loads);
     session.observe(sessionToken);
     return session;
   }
@@ -53,7 +60,10 @@ export class Client extends Session {
     const stub = new service("", dialer, {
       channelOverride: dialer.channel,
       callInvocationTransformer: (call: grpc.CallProperties<unknown, unknown>) => {
-        for (const change of stubChanges(call.methodDefinition.path, call.argument)) this.#loads.closeFlights(change);
+        for (const change of stubChanges(call.methodDefinition.path, call.argument)) {
+          this.#reads.forget(change);
+          this.#loads.closeFlights(change);
+        }
         return call;
       },
     });

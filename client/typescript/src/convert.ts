@@ -4,14 +4,27 @@ import { inspect } from "node:util";
 import type { Duration } from "./generated/google/protobuf/Duration";
 import type { Answer__Output } from "./generated/holdfast/v1/Answer";
 import type { FetchOnMiss } from "./generated/holdfast/v1/FetchOnMiss";
+import type { LastError__Output } from "./generated/holdfast/v1/LastError";
 import type { Replica__Output } from "./generated/holdfast/v1/Replica";
 import type { WatchEvent__Output } from "./generated/holdfast/v1/WatchEvent";
-import type { Bytes, CallOptions, Entry, ReadOptions, Replica, Target, ValueOptions, WatchEvent } from "./types";
+import { cache } from "./schema";
+import type {
+  Bytes,
+  CallOptions,
+  Entry,
+  GetOptions,
+  ReadOptions,
+  Replica,
+  Target,
+  ValueOptions,
+  WatchEvent,
+} from "./types";
 
 /** 10,000 years, which the protocol takes for forever. */
 const FOREVER_MS = 315_576_000_000_000;
 /** The longest delay of a Node timer. */
 const TIMEOUT_MS_MAX = 2 ** 31 - 1;
+const NOT_ASCII = /[\u0080-\uffff]/;
 const LEVELS = new Map([
   ["session", "CONSISTENCY_SESSION"],
   ["local", "CONSISTENCY_LOCAL"],
@@ -42,6 +55,11 @@ export function bytes(name: string, value: Bytes): Buffer {
   return Buffer.from(new Uint8Array(value.buffer, value.byteOffset, value.byteLength));
 }
 
+/** Returns a key's bytes as Latin-1, which is immutable and can index a map. */
+export function keyName(key: Bytes): string {
+  return typeof key === "string" && !NOT_ASCII.test(key) ? key : bytes("key", key).toString("latin1");
+}
+
 export function duration(name: string, ms: number | undefined): Duration | undefined {
   if (ms === undefined) return undefined;
   check(typeof ms === "number" && ms >= 0, name, "a number of milliseconds, at least 0", ms);
@@ -49,8 +67,8 @@ export function duration(name: string, ms: number | undefined): Duration | undef
   return { seconds: Math.floor(ms / 1000), nanos: Math.floor((ms % 1000) * 1e6) };
 }
 
-export function timeout(ms: number): number {
-  check(typeof ms === "number" && ms > 0, "timeoutMs", "a positive number", ms);
+export function timeout(ms: number, name = "timeoutMs"): number {
+  check(typeof ms === "number" && ms > 0, name, "a positive number", ms);
   return Math.min(ms, TIMEOUT_MS_MAX);
 }
 
@@ -69,7 +87,32 @@ export function target(value: Target): { key: Buffer } | { prefix: Buffer } | { 
   check(false, "the target", "a key, { tag }, { prefix } or { all: true }", value);
 }
 
-export function readFields({ consistency = "session", onBehind }: ReadOptions) {
+/** Encodes the options of a Get, or returns undefined if the node has none to evaluate. */
+export function getFields(options: GetOptions): Buffer | undefined {
+  const { maxAgeMs, noCache, onlyIfCached, ifVersionNot, fetchOnMiss: waits } = options;
+  const isPlain =
+    maxAgeMs === undefined && !noCache && !onlyIfCached && ifVersionNot === undefined && waits === undefined;
+  if (isPlain && hasDefaultConsistency(options)) return undefined;
+  return cache.Get.requestSerialize({
+    ...consistencyFields(options),
+    maxAge: duration("maxAgeMs", maxAgeMs),
+    noCache,
+    onlyIfCached,
+    ifVersionNot: version("ifVersionNot", ifVersionNot),
+    fetchOnMiss: fetchOnMiss(waits),
+  });
+}
+
+/** Like `getFields`, for a BatchGet. */
+export function batchFields(options: ReadOptions): Buffer | undefined {
+  return hasDefaultConsistency(options) ? undefined : cache.BatchGet.requestSerialize(consistencyFields(options));
+}
+
+function hasDefaultConsistency({ consistency = "session", onBehind }: ReadOptions): boolean {
+  return consistency === "session" && onBehind === undefined;
+}
+
+function consistencyFields({ consistency = "session", onBehind }: ReadOptions) {
   const maxStaleness = typeof consistency === "object" && duration("maxStalenessMs", consistency.maxStalenessMs);
   const level = maxStaleness ? ("CONSISTENCY_BOUNDED" as const) : LEVELS.get(consistency as "session");
   check(!!level, "consistency", "'session', 'local', 'linearizable' or { maxStalenessMs }", consistency);
@@ -102,7 +145,6 @@ export function fetchOnMiss(waits: boolean | undefined): FetchOnMiss | undefined
 }
 
 export function entry(answer: Answer__Output): Entry {
-  const failure = answer.lastError;
   return {
     value: answer.value,
     state: enumName(answer.state, "STATE_") as Entry["state"],
@@ -114,10 +156,12 @@ export function entry(answer: Answer__Output): Entry {
     refreshing: answer.refreshing,
     stored: answer.stored,
     contentType: answer.contentType,
-    lastError: failure
-      ? { class: enumName(failure.class, "FAILURE_CLASS_"), status: failure.status, count: failure.count }
-      : undefined,
+    lastError: answer.lastError ? lastError(answer.lastError) : undefined,
   };
+}
+
+export function lastError(failure: LastError__Output): Entry["lastError"] {
+  return { class: enumName(failure.class, "FAILURE_CLASS_"), status: failure.status, count: failure.count };
 }
 
 export function replica(message: Replica__Output | null): Replica {

@@ -3,6 +3,9 @@
 import { checkOptions } from "./convert";
 import type * as types from "./types";
 
+/** The default of each call's options, which needs no check. */
+export const NO_OPTIONS = Object.freeze({});
+
 /** The type makes the compiler check that the list is complete. */
 function names<T>(all: Record<keyof T, true>): ReadonlySet<string> {
   return new Set(Object.keys(all));
@@ -26,8 +29,10 @@ export const NAMES = {
     token: true,
     tls: true,
     timeoutMs: true,
+    nearCache: true,
     onWarning: true,
   }),
+  nearCache: names<types.NearCacheOptions>({ maxBytes: true, maxStalenessMs: true }),
   tls: names<types.TlsOptions>({ ca: true, cert: true, key: true, serverName: true }),
   call: names<types.CallOptions>(call),
   read: names<types.ReadOptions>(read),
@@ -47,6 +52,7 @@ export const NAMES = {
 
 /** Returns a message if `options` has a name that is not `valid`. */
 export function describeUnknown(call: string, options: object, valid: ReadonlySet<string>): string | undefined {
+  if (options === NO_OPTIONS) return undefined;
   checkOptions(options);
   const unknown = Object.keys(options).filter((name) => !valid.has(name));
   if (unknown.length === 0) return undefined;

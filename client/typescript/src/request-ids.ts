@@ -17,10 +17,11 @@ export class RequestIds {
   readonly #waiting = new Map<number, () => void>();
 
   /** Runs `write` with a new ID, once that cannot displace the outcome of a write in flight. */
-  async use<T>(signal: AbortSignal, write: (id: RequestId) => Promise<T>): Promise<T> {
+  async use<T>(call: { signal: AbortSignal }, write: (id: RequestId) => Promise<T>): Promise<T> {
     const seq = this.#next++;
     try {
-      if (seq >= this.#oldest + WINDOW) await abortable(new Promise<void>((go) => this.#waiting.set(seq, go)), signal);
+      if (seq >= this.#oldest + WINDOW)
+        await abortable(new Promise<void>((go) => this.#waiting.set(seq, go)), call.signal);
       return await write({ client: this.#client, seq, doneBelow: this.#oldest });
     } finally {
       this.#waiting.delete(seq);

@@ -1,28 +1,32 @@
 /** The cache's operations. */
 
 import * as convert from "./convert";
-import { fromKeyError, type HoldfastError } from "./errors";
+import type { HoldfastError } from "./errors";
 import type { Replica__Output } from "./generated/holdfast/v1/Replica";
 import * as json from "./json";
 import type { Loads } from "./load";
 import { Caller } from "./load/caller";
 import { encoded, LoadResult } from "./load/result";
-import { describeUnknown, NAMES, refuseUnknown } from "./options";
+import { describeUnknown, NAMES, NO_OPTIONS, refuseUnknown } from "./options";
+import type { ReadPlan, Reads } from "./reads";
 import { cache } from "./schema";
 import { parseToken, SessionToken } from "./token";
-import type { Method, Options, Transport } from "./transport";
+import type { Method, Transport } from "./transport";
 import type * as types from "./types";
 import { Watcher } from "./watch";
+import type { ReadResponse } from "./wire/reads";
 
 /** A view of the cache that reads its own writes and never goes back in time, on any node. */
 export class Session {
   readonly #transport: Transport;
+  readonly #reads: Reads;
   readonly #loads: Loads;
   readonly #token = new SessionToken();
 
   /** @internal */
-  constructor(transport: Transport, loads: Loads) {
+  constructor(transport: Transport, reads: Reads, loads: Loads) {
     this.#transport = transport;
+    this.#reads = reads;
     this.#loads = loads;
   }
 
@@ -37,27 +41,20 @@ export class Session {
   }
 
   /** Reads a key. A miss is a result without a value, not an error. */
-  async get(key: types.Bytes, options: types.GetOptions = {}): Promise<types.Entry & types.Result> {
+  async get(key: types.Bytes, options: types.GetOptions = NO_OPTIONS): Promise<types.ReadEntry & types.Result> {
     this.#warnUnknown("get", options, NAMES.get);
-    const request = {
-      key: convert.bytes("key", key),
-      ...convert.readFields(options),
-      maxAge: convert.duration("maxAgeMs", options.maxAgeMs),
-      noCache: options.noCache,
-      onlyIfCached: options.onlyIfCached,
-      ifVersionNot: convert.version("ifVersionNot", options.ifVersionNot),
-      fetchOnMiss: convert.fetchOnMiss(options.fetchOnMiss),
-    };
-    const response = await this.#read(options, (token, plan) =>
-      this.#transport.unary(cache.Get, { ...request, token }, plan),
-    );
-    return { ...convert.entry(response.answer!), ...this.#result(response) };
+    const name = convert.keyName(key);
+    const plan = this.#plan(options, convert.getFields(options));
+    let near = plan.fields ? undefined : this.#reads.getNear(this.#token, name);
+    if (near instanceof Promise) near = await near;
+    const response = near ?? (await this.#reads.getRemote(this.#token, name, plan));
+    return withResult(response.entry, response);
   }
 
   /** Reads a key, and parses its value as JSON. */
   async getJson<T = unknown>(
     key: types.Bytes,
-    options: types.GetOptions = {},
+    options: types.GetOptions = NO_OPTIONS,
   ): Promise<types.JsonEntry<T> & types.Result> {
     refuseUnknown("getJson", options, NAMES.get);
     const entry = await this.get(key, options);
@@ -67,25 +64,20 @@ export class Session {
   /** Reads up to 1,000 keys. Each has its own entry or error, in order; together they are not a snapshot. */
   async batchGet(
     keys: readonly types.Bytes[],
-    options: types.ReadOptions = {},
-  ): Promise<{ entries: (types.Entry | HoldfastError)[] } & types.Result> {
+    options: types.ReadOptions = NO_OPTIONS,
+  ): Promise<{ entries: (types.ReadEntry | HoldfastError)[] } & types.Result> {
     this.#warnUnknown("batchGet", options, NAMES.read);
     convert.check(convert.isArray(keys), "keys", "an array", keys);
-    const request = { keys: keys.map((key) => convert.bytes("key", key)), ...convert.readFields(options) };
-    const response = await this.#read(options, (token, plan) =>
-      this.#transport.unary(cache.BatchGet, { ...request, token }, plan),
-    );
-    const entries = response.results.map(({ answer, error }) =>
-      answer ? convert.entry(answer) : fromKeyError(error!),
-    );
-    return { entries, ...this.#result(response) };
+    const names = Array.from(keys, convert.keyName);
+    const response = await this.#reads.batchGet(this.#token, names, this.#plan(options, convert.batchFields(options)));
+    return withResult({ entries: response.entries }, response);
   }
 
   /** Replaces a key's value, lifetime and tags. */
   async set(
     key: types.Bytes,
     value: types.Bytes,
-    options: types.SetOptions = {},
+    options: types.SetOptions = NO_OPTIONS,
   ): Promise<{ version: number } & types.Result> {
     this.#warnUnknown("set", options, NAMES.set);
     const request = {
@@ -103,14 +95,17 @@ export class Session {
   async setJson<T>(
     key: types.Bytes,
     value: T,
-    options: types.SetOptions = {},
+    options: types.SetOptions = NO_OPTIONS,
   ): Promise<{ version: number } & types.Result> {
     refuseUnknown("setJson", options, NAMES.set);
     return this.set(key, json.serialize(key, value), json.withContentType(options));
   }
 
   /** Removes entries. `existed` tells whether a single key had a value. */
-  async delete(target: types.Target, options: types.CallOptions = {}): Promise<{ existed: boolean } & types.Result> {
+  async delete(
+    target: types.Target,
+    options: types.CallOptions = NO_OPTIONS,
+  ): Promise<{ existed: boolean } & types.Result> {
     this.#warnUnknown("delete", options, NAMES.call);
     const response = await this.#write(cache.Delete, convert.target(target), options);
     return { existed: response.existed, ...this.#result(response) };
@@ -119,7 +114,7 @@ export class Session {
   /** Makes entries stale. They remain the fallback for a failed refresh, and are served within an explicit stale window. */
   async invalidate(
     target: types.Target,
-    options: types.CallOptions = {},
+    options: types.CallOptions = NO_OPTIONS,
   ): Promise<{ existed: boolean } & types.Result> {
     this.#warnUnknown("invalidate", options, NAMES.call);
     const response = await this.#write(cache.Invalidate, convert.target(target), options);
@@ -134,7 +129,7 @@ export class Session {
   async load(
     key: types.Bytes,
     loader: types.ResultLoader<types.Bytes>,
-    options: types.LoadOptions = {},
+    options: types.LoadOptions = NO_OPTIONS,
   ): Promise<types.Loaded> {
     refuseUnknown("load", options, NAMES.load);
     checkLoader(loader);
@@ -146,7 +141,7 @@ export class Session {
   async loadJson<T>(
     key: types.Bytes,
     loader: types.ResultLoader<T>,
-    options: types.LoadOptions = {},
+    options: types.LoadOptions = NO_OPTIONS,
   ): Promise<types.Loaded<T>> {
     refuseUnknown("loadJson", options, NAMES.load);
     checkLoader(loader);
@@ -156,7 +151,7 @@ export class Session {
   }
 
   /** Like `load`, but returns only the value, which may be stale. A stored "not found" counts as a missing value. */
-  async getOrLoad(key: types.Bytes, load: types.Loader, options: types.LoadOptions = {}): Promise<Buffer> {
+  async getOrLoad(key: types.Bytes, load: types.Loader, options: types.LoadOptions = NO_OPTIONS): Promise<Buffer> {
     this.#warnUnknown("getOrLoad", options, NAMES.load);
     checkLoader(load);
     const run = async (signal: AbortSignal) => new LoadResult(convert.bytes("the loader's result", await load(signal)));
@@ -164,7 +159,7 @@ export class Session {
   }
 
   /** Follows changes, in order and without gaps or duplicates, also across a node's loss. Resolves once it has begun. */
-  async watch(target: types.Target, options: types.WatchOptions = {}): Promise<types.Watch> {
+  async watch(target: types.Target, options: types.WatchOptions = NO_OPTIONS): Promise<types.Watch> {
     this.#warnUnknown("watch", options, NAMES.watch);
     return new Watcher(this.#transport, this.#token, target, options).start();
   }
@@ -176,22 +171,28 @@ export class Session {
   }
 
   #load(key: types.Bytes, load: Caller["load"], options: types.LoadOptions, acceptsNotFound: boolean) {
-    return this.#loads.run(new Caller(this.#transport, this.#token, key, load, options, acceptsNotFound));
+    return this.#loads.run(new Caller(this.#transport, this.#reads, this.#token, key, load, options, acceptsNotFound));
   }
 
-  #read<T>(options: types.ReadOptions, send: (token: Buffer | undefined, plan: Options) => Promise<T>): Promise<T> {
+  /** Also makes the checks that a near hit would otherwise skip. */
+  #plan({ consistency = "session", signal, timeoutMs }: types.ReadOptions, fields: Buffer | undefined): ReadPlan {
     this.#transport.closing.throwIfAborted();
-    const { consistency = "session", signal, timeoutMs } = options;
-    const plan: Options = {
+    if (timeoutMs != null) convert.timeout(timeoutMs);
+    signal?.throwIfAborted();
+    const sendsToken = consistency === "session";
+    return {
+      need: sendsToken || consistency === "local" ? "local" : "leader",
       signal,
       timeoutMs,
-      need: consistency === "session" || consistency === "local" ? "local" : "leader",
+      failFast: false,
+      fields,
+      sendsToken,
     };
-    return consistency === "session" ? this.#token.use((token) => send(token, plan)) : send(undefined, plan);
   }
 
   #write<Q extends object, R>(method: Method<Q, R>, request: NoInfer<Q>, options: types.CallOptions): Promise<R> {
     this.#transport.closing.throwIfAborted();
+    this.#reads.forget(request);
     this.#loads.closeFlights(request);
     return this.#transport.write(method, request, options);
   }
@@ -200,6 +201,14 @@ export class Session {
     this.#token.merge(response.token);
     return { replica: convert.replica(response.replica), sessionToken: response.token.toString("base64url") };
   }
+}
+
+/** Adds the fields in place, because a copy would cost more than a near hit. */
+function withResult<T extends object>(target: T, { replica, token }: ReadResponse): T & types.Result {
+  const result = target as T & types.Result;
+  result.replica = { nodeId: replica.nodeId, region: replica.region, lagMs: replica.lagMs, stale: replica.stale };
+  result.sessionToken = token.text;
+  return result;
 }
 
 function checkLoader(loader: unknown): void {

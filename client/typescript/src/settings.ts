@@ -2,7 +2,7 @@
 
 import { createSecureContext } from "node:tls";
 import { check, checkOptions, isArray, timeout } from "./convert";
-import type { ClientOptions, TlsOptions } from "./types";
+import type { ClientOptions, NearCacheOptions, TlsOptions } from "./types";
 
 const ENDPOINT = /^(?:(https?):\/\/)?((?:\[[\da-f:.]+\]|[\w.-]+):(\d{1,5}))\/?$/i;
 
@@ -41,8 +41,17 @@ export function settings(endpoints: string | readonly string[], options: ClientO
     region,
     zone,
     timeoutMs: timeout(options.timeoutMs ?? 5000),
+    nearCache: nearCache(options.nearCache ?? false),
     onWarning: options.onWarning,
   };
+}
+
+function nearCache(option: boolean | NearCacheOptions) {
+  check(typeof option === "boolean" || typeof option === "object", "nearCache", "a boolean or an object", option);
+  if (!option) return undefined;
+  const { maxBytes = 64 << 20, maxStalenessMs = 2000 } = option === true ? {} : option;
+  check(Number.isSafeInteger(maxBytes) && maxBytes > 0, "nearCache.maxBytes", "a positive integer", maxBytes);
+  return { maxBytes, maxStalenessMs: timeout(maxStalenessMs, "nearCache.maxStalenessMs") };
 }
 
 function secureContext({ ca, cert, key }: TlsOptions) {

@@ -1,43 +1,97 @@
 /** Session tokens, merged as `GetRequest.token` in cache.proto describes. */
 
 import { hasReason } from "./errors";
+import { Reader, type Uint64 } from "./wire/protobuf";
 
 const FORMAT = 1;
 /** Ends some stored tokens of watches, and must not spread to a session. */
-const NEAR_CACHE_MARK = 4095n;
+const NEAR_CACHE_MARK = 4095;
 /** Nodes refuse a token with a higher number in a pair, which would fail all reads of the session. */
-const NUMBER_MAX = 4095n;
+const NUMBER_MAX = 4095;
+const EMPTY = Buffer.alloc(0);
+
+/** Each state of each session has a stamp of its own. */
+let lastStamp = 0;
+
+/** The token of a response. It refers to no buffer, so a near cache can keep it. */
+export class Token {
+  readonly text: string;
+  /** Undefined for an empty token. */
+  readonly epoch: Uint64 | undefined;
+  /** Numbers and their revisions, in turns. */
+  readonly pairs: Uint64[] = [];
+  /** The stamps of the latest sessions that merged this token and that it covered. They save repeating that work. */
+  mergedInto = 0;
+  covered = 0;
+
+  constructor(reader: Reader) {
+    this.text = reader.buffer.toString("base64url", reader.at, reader.end);
+    if (!reader.hasMore) return;
+    if (reader.buffer[reader.at++] !== FORMAT) throw invalid();
+    this.epoch = reader.uint64();
+    while (reader.hasMore) {
+      const number = reader.number();
+      if (number > NUMBER_MAX) throw invalid();
+      this.pairs.push(number, reader.uint64());
+    }
+  }
+}
+
+export const NO_TOKEN = new Token(new Reader(EMPTY));
 
 export class SessionToken {
-  #epoch = 0n;
-  readonly #revisions = new Map<bigint, bigint>();
+  #epoch: Uint64 | undefined;
+  readonly #revisions = new Map<number, Uint64>();
+  /** The keys of `#revisions` in order, unless that has grown. */
+  #numbers: number[] = [];
   /** The encoded token, or undefined after a change. */
-  #bytes: Buffer | undefined = Buffer.alloc(0);
+  #bytes: Buffer | undefined = EMPTY;
+  #stamp = ++lastStamp;
+  /** The stamp from which on the token has only grown. */
+  #firstStamp = this.#stamp;
 
   get bytes(): Buffer {
     if (this.#bytes) return this.#bytes;
+    if (this.#numbers.length < this.#revisions.size) this.#numbers = [...this.#revisions.keys()].sort((a, b) => a - b);
     const bytes = [FORMAT];
-    for (let number of [this.#epoch, ...[...this.#revisions].sort(([a], [b]) => Number(a - b)).flat()]) {
-      for (; number > 0x7fn; number >>= 7n) bytes.push(Number(number & 0x7fn) | 0x80);
-      bytes.push(Number(number));
+    pushVarint(bytes, this.#epoch!);
+    for (const number of this.#numbers) {
+      pushVarint(bytes, number);
+      pushVarint(bytes, this.#revisions.get(number)!);
     }
     return (this.#bytes = Buffer.from(bytes));
   }
 
-  merge(token: Buffer): void {
-    const [epoch, ...pairs] = decode(token);
-    if (epoch === undefined || epoch < this.#epoch) return;
-    if (epoch > this.#epoch) {
+  merge(source: Token | Buffer): void {
+    const token = source instanceof Token ? source : decode(source);
+    const { epoch, pairs } = token;
+    if (token.mergedInto === this.#firstStamp || epoch === undefined || epoch < (this.#epoch ?? 0)) return;
+    if (epoch !== this.#epoch) {
       this.#clear();
       this.#epoch = epoch;
       this.#bytes = undefined;
     }
     for (let index = 0; index < pairs.length; index += 2) {
-      const [number, revision] = [pairs[index]!, pairs[index + 1]!];
-      if (number === NEAR_CACHE_MARK || revision <= (this.#revisions.get(number) ?? -1n)) continue;
+      const number = pairs[index] as number;
+      const revision = pairs[index + 1]!;
+      if (number === NEAR_CACHE_MARK || revision <= (this.#revisions.get(number) ?? -1)) continue;
       this.#revisions.set(number, revision);
       this.#bytes = undefined;
+      this.#stamp = ++lastStamp;
     }
+    token.mergedInto = this.#firstStamp;
+  }
+
+  /** Returns whether `position` is of the session's epoch, and has reached the session in each shard that it names. */
+  isCoveredBy(position: Token): boolean {
+    if (position.covered === this.#stamp) return true;
+    const { epoch, pairs } = position;
+    if (epoch === undefined || epoch !== (this.#epoch ?? epoch)) return false;
+    for (let index = 0; index < pairs.length; index += 2) {
+      if (pairs[index + 1]! < (this.#revisions.get(pairs[index] as number) ?? 0)) return false;
+    }
+    position.covered = this.#stamp;
+    return true;
   }
 
   /** Sends a read with the token. After a restore, the cluster refuses it for good, so the session starts afresh. */
@@ -52,33 +106,33 @@ export class SessionToken {
   }
 
   #clear(): void {
-    this.#epoch = 0n;
+    this.#epoch = undefined;
     this.#revisions.clear();
-    this.#bytes = Buffer.alloc(0);
+    this.#numbers = [];
+    this.#bytes = EMPTY;
+    this.#firstStamp = this.#stamp = ++lastStamp;
   }
 }
 
 export function parseToken(text: string): Buffer {
   if (typeof text !== "string" || !/^[\w-]*$/.test(text)) throw invalid();
   const token = Buffer.from(text, "base64url");
-  if (text && decode(token).length === 0) throw invalid();
+  if (text && decode(token).epoch === undefined) throw invalid();
   return token;
 }
 
-/** Returns the epoch and the pairs, or nothing for an empty token. */
-function decode(token: Buffer): bigint[] {
-  const numbers: bigint[] = [];
-  let [number, shift] = [0n, 0n];
-  for (const byte of token.subarray(1)) {
-    number |= BigInt(byte & 0x7f) << shift;
-    shift += 7n;
-    if (number >> 64n || (numbers.length % 2 === 1 && number > NUMBER_MAX)) throw invalid();
-    if (byte >= 0x80) continue;
-    numbers.push(number);
-    number = shift = 0n;
+function decode(token: Buffer): Token {
+  try {
+    return new Token(new Reader(token));
+  } catch {
+    throw invalid();
   }
-  if (token.length && (token[0] !== FORMAT || shift || numbers.length % 2 === 0)) throw invalid();
-  return numbers;
+}
+
+function pushVarint(bytes: number[], value: Uint64): void {
+  for (; typeof value === "bigint" && value > 0x7fn; value >>= 7n) bytes.push(Number(value & 0x7fn) | 0x80);
+  for (value = Number(value); value > 0x7f; value = Math.floor(value / 0x80)) bytes.push((value & 0x7f) | 0x80);
+  bytes.push(value);
 }
 
 function invalid(): TypeError {

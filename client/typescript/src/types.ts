@@ -21,8 +21,17 @@ export interface ClientOptions {
   tls?: boolean | TlsOptions | undefined;
   /** The time limit of each call, including its retries. Defaults to 5,000. A write gets at most 5 minutes. */
   timeoutMs?: number | undefined;
+  /** Keeps the results of reads in this process, and serves them while a node proves them current. Off by default. */
+  nearCache?: boolean | NearCacheOptions | undefined;
   /** Receives unknown options, and the failures that no call reports. Defaults to a process warning. */
   onWarning?: ((warning: Error) => void) | undefined;
+}
+
+export interface NearCacheOptions {
+  /** The memory for keys, values and their bookkeeping. Defaults to 64 MiB. */
+  maxBytes?: number | undefined;
+  /** A near result reflects every write that is older than this. Defaults to 2,000. */
+  maxStalenessMs?: number | undefined;
 }
 
 /** Certificates and keys are PEM contents, not paths. */
@@ -98,9 +107,11 @@ export interface ResultOptions {
 }
 
 /** The result of `load` or `loadJson`. The state `negative` means "not found". */
-export type Loaded<T = Buffer> =
-  | { value: T; state: "fresh" | "stale" | "stale_on_error"; ageMs: number }
-  | { value: undefined; state: "negative"; ageMs: number };
+export type Loaded<T = Buffer> = Verification &
+  (
+    | { value: T; state: "fresh" | "stale" | "stale_on_error"; ageMs: number }
+    | { value: undefined; state: "negative"; ageMs: number }
+  );
 
 /**
  * Unset lifetimes come from the policy. Its stale windows default to 10 seconds, and 30 days if the loader fails. The
@@ -151,7 +162,18 @@ export interface Entry {
   lastError: { class: string; status: number; count: number } | undefined;
 }
 
-export interface JsonEntry<T> extends Omit<Entry, "value"> {
+/** Where a result came from, and how recently it was proven current. */
+export interface Verification {
+  /** The result reflects every write that is older than this. Undefined without a proof, and for a loader's result. */
+  verifiedWithinMs: number | undefined;
+  /** Whether the near cache served the result. */
+  isNear: boolean;
+}
+
+/** The result for one key of `get` or `batchGet`. */
+export interface ReadEntry extends Entry, Verification {}
+
+export interface JsonEntry<T> extends Omit<ReadEntry, "value"> {
   /** Undefined for a miss. It is parsed, but not checked against `T`. */
   value: T | undefined;
 }

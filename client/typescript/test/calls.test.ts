@@ -79,7 +79,8 @@ test("bad arguments are refused", async (t) => {
     assert.throws(() => new Client(endpoints), /endpoint/);
   }
   const invalid = [{ zone: "z" }, { region: "r", discover: false }, { token: "a\nb" }, { tls: { ca: "ca.pem" } }];
-  for (const options of invalid) assert.throws(() => new Client(address, options), TypeError);
+  const caches = [{ nearCache: 1 as never }, { nearCache: { maxBytes: 0 } }, { nearCache: { maxStalenessMs: NaN } }];
+  for (const options of [...invalid, ...caches]) assert.throws(() => new Client(address, options), TypeError);
   for (const token of ["no token", "AAAA", "A", "AQGAIAE"]) assert.throws(() => client.session(token), /session token/);
   const calls = [
     () => client.get(7 as never),
@@ -138,9 +139,9 @@ test("concurrent writes all succeed", async (t) => {
 });
 
 test("a write beyond the request ID window waits for the oldest one", async () => {
-  const [ids, oldest, { signal }] = [new RequestIds(), deferred(), new AbortController()];
+  const [ids, oldest, call] = [new RequestIds(), deferred(), new AbortController()];
   const sent: unknown[] = [];
-  const write = (done?: Promise<void>) => ids.use(signal, async (id) => (sent.push([id.seq, id.doneBelow]), done));
+  const write = (done?: Promise<void>) => ids.use(call, async (id) => (sent.push([id.seq, id.doneBelow]), done));
   const first = write(oldest.promise);
   await Promise.all(Array.from({ length: 1023 }, () => write()));
   const beyond = write();
@@ -202,17 +203,29 @@ test("abort and close end calls in flight, and close leaves no socket", async (t
 test("slow links and slow upstreams are not failures", { concurrency: true }, async (t) => {
   const value = seededBytes(1_000_000);
   await open(t, address).set("slow/get", value);
-  const transfer = (name: string, call: (client: Client) => Promise<unknown>) =>
+  await open(t, address).set("slow/small", value.subarray(0, 140_000));
+  await open(t, address).set("slow/rest", value.subarray(140_000));
+  const transfer = (name: string, sockets: number, call: (client: Client, relay: Relay) => Promise<unknown>) =>
     t.test(name, async (t) => {
       const relay = await Relay.start(t, address);
       relay.bytesPerSecond = 2_500_000 / 8;
-      await call(open(t, relay.address));
-      assert.equal(relay.connections, 1);
+      await call(open(t, relay.address), relay);
+      assert.equal(relay.connections, sockets);
       assert(relay.carried > value.length && relay.carried < 1.05 * value.length, `carried ${relay.carried} bytes`);
     });
   await Promise.all([
-    transfer("download", (client) => client.get("slow/get")),
-    transfer("upload", (client) => client.set("slow/set", value)),
+    // The client has a gRPC channel, and opens a stream for small calls and one for large values as it needs them.
+    transfer("download", 2, (client) => client.get("slow/get")),
+    transfer("download on a stream", 3, async (client, relay) => {
+      await until(
+        "a stream has calls",
+        async () => (await client.get("absent")) && (relay.upgraded[0]?.bytesRead ?? 0) > 200,
+      );
+      await client.get("slow/small");
+      await until("a second stream has opened", () => relay.upgraded[1]?.bytesWritten);
+      await client.get("slow/rest");
+    }),
+    transfer("upload", 1, (client) => client.set("slow/set", value)),
     t.test("upstream", async (t) => {
       const [first, second] = [await Relay.start(t, address), await Relay.start(t, address)];
       const client = open(t, [first.address, second.address], { timeoutMs: 5500 });

@@ -10,7 +10,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client, type ClientOptions } from "../src";
+import { Client, type Bytes, type ClientOptions } from "../src";
 
 /** The limit of a wait that a busy machine must not exceed. */
 export const PATIENCE_MS = 30_000;
@@ -40,6 +40,19 @@ export function open(t: TestContext, endpoints: string | string[], options: Clie
   const client = new Client(endpoints, { timeoutMs: PATIENCE_MS, onWarning() {}, ...options });
   t.after(() => client.close());
   return client;
+}
+
+/** Reads a key until the near cache serves it, which shows that an Exchange stream is open. */
+export async function untilNear(client: Client, key: Bytes) {
+  let result = await client.get(key);
+  await until("the near cache serves the key", async () => (result = await client.get(key)).isNear);
+  return result;
+}
+
+export function frame(contents: Buffer, flag = 0): Buffer {
+  const bytes = Buffer.concat([Buffer.from([flag, 0, 0, 0, 0]), contents]);
+  bytes.writeUInt32BE(contents.length, 1);
+  return bytes;
 }
 
 export function deferred<T = void>() {
@@ -185,6 +198,10 @@ export class Relay {
   bytesPerSecond = Infinity;
   dropsResponses = false;
   readonly sockets = new Set<Socket>();
+  /** The clients' sockets whose upgrade, without TLS, was passed on. */
+  readonly upgraded: Socket[] = [];
+  /** Takes such a socket in place of the target. */
+  onUpgrade: ((socket: Socket) => void) | undefined;
 
   static async start(t: TestContext, target: string): Promise<Relay> {
     const relay = new Relay(target);
@@ -202,6 +219,18 @@ export class Relay {
 
   #accept(near: Socket): void {
     this.connections++;
+    this.sockets.add(near);
+    near.on("error", () => {}).on("close", () => this.sockets.delete(near));
+    near.once("data", (first: Buffer) => {
+      const isUpgrade = first.toString("latin1", 0, 4) === "GET ";
+      if (isUpgrade && this.onUpgrade) return this.onUpgrade(near);
+      if (isUpgrade) this.upgraded.push(near);
+      near.pause().unshift(first);
+      this.#forward(near);
+    });
+  }
+
+  #forward(near: Socket): void {
     const far = connect({ host: "127.0.0.1", port: Number(this.target.split(":")[1]), noDelay: true });
     void this.#carry(near, far, false);
     void this.#carry(far, near, true);

@@ -6,7 +6,7 @@ import { join } from "node:path";
 import { before, test } from "node:test";
 import { promisify } from "node:util";
 import { v1 } from "../src";
-import { freeAddress, leaseStateAfterBlocking, open, Relay, scratch, startCluster } from "./harness";
+import { freeAddress, leaseStateAfterBlocking, open, Relay, scratch, startCluster, untilNear } from "./harness";
 
 const directory = scratch();
 const pem = (name: string) => readFileSync(join(directory, name));
@@ -45,6 +45,18 @@ test("a token authenticates calls, watches and stubs", async (t) => {
   assert.equal(counted?.value, "9007199254740993");
   await assert.rejects(client.set("theirs", "1"), { reason: "PERMISSION_DENIED", applied: "no" });
   await assert.rejects(open(t, address, { tls, region: "a" }).get("mine/1"), { reason: "UNAUTHENTICATED" });
+});
+
+test("the upgrade has the client's TLS settings and token", async (t) => {
+  const tls = { ca: pem("ca.crt"), serverName: "localhost" };
+  const relay = await Relay.start(t, address);
+  const client = open(t, relay.address, { tls, token: "secret", nearCache: true });
+  const value = Buffer.alloc(100_000, "secure");
+  await client.set("mine/near", value);
+  assert((await untilNear(client, "mine/near")).value!.equals(value));
+  // A stream over gRPC would have been the third.
+  assert.equal(relay.connections, 2);
+  await assert.rejects(client.set("theirs", "1"), { reason: "PERMISSION_DENIED", applied: "no" });
 });
 
 test("a client certificate authenticates, and calls wait out its rate limit", async (t) => {

@@ -24,7 +24,7 @@ const finishers = new Map();
 /** @type {(event: string, id: number, fields?: object) => void} */
 const emit = (event, id, fields) => console.log(JSON.stringify({ event, id, ...fields }));
 
-/** @typedef {{ state: string, value: Buffer | undefined }} Entry */
+/** @typedef {{ state: string, value: Buffer | undefined, isNear?: boolean, verifiedWithinMs?: number }} Entry */
 
 /**
  * Makes a call and reports its result, which it also returns or throws.
@@ -32,12 +32,10 @@ const emit = (event, id, fields) => console.log(JSON.stringify({ event, id, ...f
  */
 async function report(client, command) {
   try {
-    const { state, value } = await call(client, command);
-    const text = value?.toString("utf8", 0, 100);
-    emit("result", command.id, { state: value ? state : "not_found", value: text, size: value?.length });
-    const copy = value && Buffer.from(value);
-    value?.fill("!");
-    return { state, value: copy };
+    const entry = await call(client, command);
+    const copy = entry.value && Buffer.from(entry.value);
+    emit("result", command.id, consume(entry));
+    return { state: entry.state, value: copy };
   } catch (error) {
     emit("result", command.id, describe(/** @type {Error} */ (error)));
     throw error;
@@ -87,6 +85,34 @@ async function call(client, command) {
     : await client.load(key, loader, options);
 }
 
+/**
+ * Returns the fields of a result, and overwrites its bytes.
+ * @param {Entry} entry
+ */
+function consume({ state, value, isNear, verifiedWithinMs }) {
+  const text = value?.toString("utf8", 0, 100);
+  value?.fill("!");
+  const name = state === "negative" ? "not_found" : state;
+  return { state: name, value: text, size: value?.length, near: isNear, verified_ms: verifiedWithinMs };
+}
+
+/** @type {(client: Client, command: Command) => Promise<object>} */
+async function get(client, { key }) {
+  return consume(await client.get(key));
+}
+
+/** @type {(client: Client, command: Command) => Promise<object>} */
+async function batch(client, { keys }) {
+  const { entries } = await client.batchGet(keys);
+  return { results: entries.map((entry) => (entry instanceof HoldfastError ? describe(entry) : consume(entry))) };
+}
+
+/** @param {string} name */
+function open(name) {
+  const nearCache = name.startsWith("near-small") ? { maxBytes: 65_536 } : name.startsWith("near");
+  return new Client(process.argv.slice(2), { nearCache });
+}
+
 /** @type {(client: Client, command: Command) => Promise<object>} */
 async function write(client, { key, kind }) {
   const options = { timeoutMs: 2000 };
@@ -126,6 +152,9 @@ function describe(error) {
   return { error: { AbortError: "cancelled", TimeoutError: "deadline" }[error.name] ?? String(error), cause };
 }
 
+/** @type {Record<string, (client: Client, command: Command) => Promise<object>>} */
+const operations = { write, get, batch, compare };
+
 emit("ready", 0);
 for await (const line of createInterface({ input: process.stdin })) {
   const command = JSON.parse(line);
@@ -134,10 +163,13 @@ for await (const line of createInterface({ input: process.stdin })) {
   else if (op === "cancel") cancellers.get(id)?.abort();
   else if (op === "collect") gc?.();
   else {
-    const client = clients.get(command.client) ?? new Client(process.argv.slice(2));
+    const client = clients.get(command.client) ?? open(command.client);
     clients.set(command.client, client);
     if (op === "call") report(client, command).catch(() => {});
-    else void (op === "write" ? write : compare)(client, command).then((result) => emit("result", id, result));
+    else
+      void operations[op]?.(client, command)
+        .catch(describe)
+        .then((result) => emit("result", id, result));
   }
 }
 await Promise.all([...clients.values()].map((client) => client.close()));

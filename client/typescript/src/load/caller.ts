@@ -2,19 +2,17 @@
 
 import * as convert from "../convert";
 import { hasReason } from "../errors";
-import type { GetRequest } from "../generated/holdfast/v1/GetRequest";
-import type { GetResponse__Output as Response } from "../generated/holdfast/v1/GetResponse";
-import { cache } from "../schema";
+import type { ReadPlan, Reads } from "../reads";
 import type { SessionToken } from "../token";
 import type { Options, Transport } from "../transport";
 import type { Bytes, Loaded, LoadOptions } from "../types";
+import type { ReadResponse } from "../wire/reads";
 import { enclosingLoaders, runInScope } from "./nesting";
 import type { LoaderEnd } from "./outcome";
 import { LoadResult } from "./result";
 
 export class Caller {
   readonly arrivedAt = performance.now();
-  readonly key: Buffer;
   /** The key in Latin-1, for use in maps. */
   readonly name: string;
   readonly fields: ReturnType<typeof convert.valueFields>;
@@ -35,14 +33,14 @@ export class Caller {
 
   constructor(
     private readonly transport: Transport,
+    private readonly reads: Reads,
     readonly session: SessionToken,
     key: Bytes,
     readonly load: (signal: AbortSignal) => Promise<LoadResult<Buffer>>,
     options: LoadOptions,
     readonly acceptsNotFound: boolean,
   ) {
-    this.key = convert.bytes("key", key);
-    this.name = this.key.toString("latin1");
+    this.name = convert.keyName(key);
     this.fields = convert.valueFields(options);
     this.signal = options.signal;
     this.timeoutMs = options.timeoutMs == null ? undefined : convert.timeout(options.timeoutMs);
@@ -51,6 +49,10 @@ export class Caller {
     const inherits = this.#enclosing.some((scope) => scope.isRunning && scope.isForeground);
     this.abortsLoader = !!options.foreground || inherits;
     this.isForeground = this.abortsLoader || options.foreground == null;
+  }
+
+  get key(): Buffer {
+    return Buffer.from(this.name, "latin1");
   }
 
   /** Whether a due or stale value is only a fallback. An enclosing loader would store it as fresh. */
@@ -87,34 +89,32 @@ export class Caller {
     if (isStale || entry.state === "stale" || entry.state === "stale_on_error") {
       for (const scope of this.#enclosing) scope.usedStale = true;
     }
-    return entry.value ? { ...entry, value: Buffer.from(entry.value) } : { ...entry };
+    const copy = entry.value ? { ...entry, value: Buffer.from(entry.value) } : { ...entry };
+    // A stored entry may have been read as early as the call began.
+    if (copy.verifiedWithinMs !== undefined) copy.verifiedWithinMs += Math.ceil(performance.now() - this.arrivedAt);
+    return copy;
   }
 
-  /** Sends a Get for the key in the caller's session. */
-  async get(fields: GetRequest, plan: Options): Promise<Response> {
-    const options = { ...plan, timeoutMs: this.timeoutMs, failFast: true };
-    const send = (token: Buffer) => this.transport.unary(cache.Get, { ...fields, key: this.key, token }, options);
-    let response;
+  /** Sends a Get for the key in the caller's session, with the encoded `fields`. */
+  async get(fields: Buffer | undefined, { need, signal }: Options): Promise<ReadResponse> {
+    const plan: ReadPlan = { need, signal, timeoutMs: this.timeoutMs, failFast: true, fields, sendsToken: true };
     try {
-      response = await this.session.use(send);
+      return await this.reads.getRemote(this.session, this.name, plan);
     } catch (error) {
       if (!hasReason(error, "TOKEN_EPOCH", "TOKEN_AHEAD")) throw error;
       // The session has just started afresh.
-      response = await this.session.use(send);
+      return this.reads.getRemote(this.session, this.name, plan);
     }
-    this.session.merge(response.token);
-    return response;
   }
 
   /** Returns the response's result, if this caller can use it. A placeholder is not one. */
-  entry({ answer }: Response): Loaded | undefined {
-    if (!answer) return undefined;
-    const { value, state } = answer;
-    const ageMs = Number(answer.ageMs);
-    if (state === "STATE_NEGATIVE" && this.acceptsNotFound) return { value: undefined, state: "negative", ageMs };
-    if (!value || state === "STATE_PLACEHOLDER") return undefined;
-    if (state === "STATE_STALE_ON_ERROR") return { value, state: "stale_on_error", ageMs };
-    return { value, state: state === "STATE_STALE" ? "stale" : "fresh", ageMs };
+  entry(response: ReadResponse): Loaded | undefined {
+    const { value, state, ageMs, verifiedWithinMs, isNear } = response.entry;
+    if (state === "negative" && this.acceptsNotFound)
+      return { value: undefined, state, ageMs, verifiedWithinMs, isNear };
+    if (!value || state === "placeholder") return undefined;
+    const isStale = state === "stale" || state === "stale_on_error";
+    return { value, state: isStale ? state : "fresh", ageMs, verifiedWithinMs, isNear };
   }
 }
 

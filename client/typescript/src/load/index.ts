@@ -1,5 +1,6 @@
 /** Get-or-load for all sessions of a client. docs/dev/loading.md in the repository has the contract. */
 
+import type { Reads } from "../reads";
 import type { Transport } from "../transport";
 import type { Loaded } from "../types";
 import type { Caller } from "./caller";
@@ -23,7 +24,10 @@ export class Loads {
   readonly #readOutage: Outage;
   readonly #shared: Shared;
 
-  constructor(private readonly transport: Transport) {
+  constructor(
+    private readonly transport: Transport,
+    private readonly reads: Reads,
+  ) {
     this.#readOutage = new Outage(transport, "read");
     this.#shared = {
       transport,
@@ -34,14 +38,17 @@ export class Loads {
   }
 
   async run(caller: Caller): Promise<Loaded> {
-    const read = (signal: AbortSignal | undefined) => caller.get({}, { need: "local", signal });
+    const read = (signal: AbortSignal | undefined) => caller.get(undefined, { need: "local", signal });
     for (;;) {
       this.#throwIfEnded(caller);
-      const response = await this.#readOutage.attempt(read, caller.signal);
+      // A near hit says nothing about an outage.
+      let near = this.reads.getNear(caller.session, caller.name);
+      if (near instanceof Promise) near = await near;
+      const response = near ?? (await this.#readOutage.attempt(read, caller.signal));
       let stored = response && caller.entry(response);
       if (caller.followsChange && stored?.state.startsWith("stale")) stored = undefined;
       if (stored && stored.state !== "stale_on_error") {
-        if (stored.state !== "stale" && !response?.answer?.refreshDue) return stored;
+        if (stored.state !== "stale" && !response?.entry.refreshDue) return stored;
         if (!caller.awaitsRefresh) {
           void this.#refresh(caller, stored);
           return stored;

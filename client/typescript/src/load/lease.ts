@@ -6,6 +6,7 @@ import type { CompleteLeaseRequest } from "../generated/holdfast/v1/CompleteLeas
 import type { Lease__Output as Grant } from "../generated/holdfast/v1/Lease";
 import { cache } from "../schema";
 import type { Transport } from "../transport";
+import { GET } from "../wire/reads";
 import type { Caller } from "./caller";
 import type { LoadResult } from "./result";
 import type { Standby } from "./standby";
@@ -38,14 +39,17 @@ export class Lease {
   startRenewing(standby: Standby, onLost: () => void): void {
     const intervalMs = Number(this.grant.renewInMs);
     const { signal } = this.#stopped;
-    const request = { key: this.holder.key, lease: true, renewLeaseId: this.grant.id };
-    const cover = standby.cover(cache.Get.requestSerialize(request), intervalMs, Number(this.grant.expiresInMs));
+    const body = cache.Get.requestSerialize({ key: this.holder.key, lease: true, renewLeaseId: this.grant.id });
+    const cover = standby.cover(body, intervalMs, Number(this.grant.expiresInMs));
     const renew = async () => {
-      const { lease } = await this.transport.unary(cache.Get, request, {
-        need: "leader",
-        timeoutMs: RENEWAL_MS,
-        signal,
-      });
+      const { lease } = await this.transport.request(
+        { method: GET, body, keys: undefined, tracker: undefined },
+        {
+          need: "leader",
+          timeoutMs: RENEWAL_MS,
+          signal,
+        },
+      );
       if (signal.aborted) return;
       if (lease?.state === "LEASE_STATE_WON") cover.postpone();
       if (lease?.state !== "LEASE_STATE_HELD") return;

@@ -3,10 +3,11 @@
 import { sleep } from "../abort";
 import * as convert from "../convert";
 import { HoldfastError } from "../errors";
-import type { GetResponse__Output as Response } from "../generated/holdfast/v1/GetResponse";
 import { leaseRequestId } from "../request-ids";
+import { cache } from "../schema";
 import type { Transport } from "../transport";
 import type { Loaded } from "../types";
+import type { ReadResponse as Response } from "../wire/reads";
 import type { Caller } from "./caller";
 import type { Failures } from "./failures";
 import type { Flight } from "./flight";
@@ -56,7 +57,7 @@ export class Load {
     if (lease) return this.#load(lease).finally(() => lease.stopRenewing());
     const entry = response ? starter.entry(response) : fallback;
     if (entry) return { outcome: { kind: "entry", entry }, owner: starter, cutoff: OWNER_ONLY, token: response?.token };
-    const failure = response?.lease?.state === "LEASE_STATE_HELD" && response.answer?.lastError;
+    const failure = response?.lease?.state === "LEASE_STATE_HELD" && response.lastError;
     if (!failure) return this.#load(undefined);
     return { outcome: { kind: "failed", error: this.shared.failures.backoffError(starter.name, failure) } };
   }
@@ -75,7 +76,7 @@ export class Load {
       if (response?.lease?.state !== "LEASE_STATE_HELD") return response;
       const stored = this.starter.entry(response);
       if (stored?.state === "stale_on_error" && !nodeWaits) return this.#awaitTurn(true);
-      if (stored || response.answer?.lastError) return response;
+      if (stored || response.lastError) return response;
       nodeWaits = false;
       this.flight.isLeased = true;
       this.flight.limitWaits();
@@ -94,14 +95,14 @@ export class Load {
   /** The request outlives a cancelled flight, so that its lease can be abandoned. */
   #requestLease(nodeWaits: boolean): Promise<Response | undefined> {
     const { transport, leaseOutage } = this.shared;
-    const request = {
+    const request = cache.Get.requestSerialize({
       lease: true,
       leaseTimeout: convert.duration("leaseTimeoutMs", this.starter.leaseTimeoutMs),
       leaseRenewal: convert.duration("the renewal period", RENEWAL_MS),
       acceptNotFound: this.starter.acceptsNotFound,
       fetchOnMiss: convert.fetchOnMiss(nodeWaits),
       requestId: leaseRequestId(),
-    };
+    });
     return leaseOutage.attempt(
       () => transport.track(this.starter.get(request, { need: "leader" })),
       this.flight.signal,

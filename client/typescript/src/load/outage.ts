@@ -2,8 +2,8 @@
 
 import { onAbort, sleep } from "../abort";
 import { hasReason, isNodeFault, isUnavailable } from "../errors";
-import type { GetResponse__Output as Response } from "../generated/holdfast/v1/GetResponse";
 import type { Transport } from "../transport";
+import type { ReadResponse as Response } from "../wire/reads";
 
 /** A request that is given up sooner says nothing about the cluster. */
 const SILENCE_MS = 1000;
@@ -24,12 +24,15 @@ export class Outage {
    * Sends a request, and returns undefined if the cluster is unavailable. During an outage, one request at a time is a
    * probe, which outlasts its caller's wait. Its response then goes to `onLate`.
    */
-  async attempt(
+  attempt(
     send: (signal: AbortSignal | undefined) => Promise<Response>,
     signal: AbortSignal | undefined,
     onLate?: (response: Response) => void,
   ): Promise<Response | undefined> {
-    if (!this.#isOngoing) return this.#observe(send(signal), signal);
+    return this.#isOngoing ? this.#probe(send, signal, onLate) : this.#observe(send(signal), signal);
+  }
+
+  async #probe(...[send, signal, onLate]: Parameters<Outage["attempt"]>): Promise<Response | undefined> {
     if (this.#isProbing && this.kind === "lease") return undefined;
     const beside = this.#isProbing ? new AbortController() : undefined;
     let request = this.#observe(send(beside?.signal), beside?.signal);

@@ -1,5 +1,6 @@
 /** What a loader and a flight end with. */
 
+import type { Token } from "../token";
 import type { Loaded } from "../types";
 import type { Caller } from "./caller";
 import type { LoadResult } from "./result";
@@ -23,19 +24,21 @@ export interface Ending {
   owner?: Caller | undefined;
   /** The latest arrival of a caller that takes the outcome. Unset for all callers. */
   cutoff?: number | undefined;
-  token?: Buffer | undefined;
+  token?: Token | Buffer | undefined;
 }
 
 export const OWNER_ONLY = -Infinity;
 export const START_OVER: Outcome = { kind: "start_over" };
+
+const UNVERIFIED = { verifiedWithinMs: undefined, isNear: false };
 
 export function outcomeOf(end: LoaderEnd, isStoredStale = false): Outcome {
   if ("error" in end) return { kind: "failed", error: end.error };
   const { result, ageMs } = end;
   const isStale = end.isStale || isStoredStale;
   const entry: Loaded = result.loadedValue
-    ? { value: result.loadedValue, state: isStale ? "stale" : "fresh", ageMs }
-    : { value: undefined, state: "negative", ageMs };
+    ? { value: result.loadedValue, state: isStale ? "stale" : "fresh", ageMs, ...UNVERIFIED }
+    : { value: undefined, state: "negative", ageMs, ...UNVERIFIED };
   return { kind: "entry", entry, isStale };
 }
 

@@ -3,14 +3,18 @@
  *
  * An attempt is never cut short. The next one starts when it fails, when its node falls silent, or when half of the
  * call's time has passed without a sign of a response. The first response wins.
+ *
+ * A call that its first attempt serves promptly creates no timer and no `AbortController`.
  */
 
 import { status } from "@grpc/grpc-js";
-import { follow, onAbort, sleep } from "../abort";
+import { onAbort, sleep } from "../abort";
 import { deadlineError, HoldfastError, isNodeFault } from "../errors";
-import type { Cluster } from "./cluster";
-import type { Attempt, Connection } from "./connection";
+import { TIMER_DELAY_MS, type Calls, type TimedCall } from "./calls";
+import type { Cluster, Target } from "./cluster";
+import type { Connection } from "./connection";
 import type { Need, Node } from "./node";
+import type { Attempt, Cancellable } from "./request";
 
 /** How long a call waits for a preferred node to connect before it also tries others. Long timeouts allow more. */
 const HEAD_START_MS = 500;
@@ -25,92 +29,199 @@ const GRACE_MS = 250;
 const FAIL_FAST_MS = 250;
 /** How long a call without `failFast` looks for a node with a leader behind one address, which may be a load balancer's. */
 const REDRAW_MS = 2000;
-const FINISHED = new Error("the call has finished");
+const SUCCEEDED = { reason: new Error("the call has finished") };
+const NO_NODES: ReadonlySet<Node> = new Set();
 
 export interface Plan {
   need: Need;
-  timeoutMs: number;
+  signal?: AbortSignal | undefined;
   /** Whether a failure must tell if the request was applied. */
   isWrite?: boolean;
   /** Gives up early if no node can serve the call, for callers that can do without the cluster. */
   failFast?: boolean;
 }
 
-/** Sends one attempt. The signal aborts unless the attempt wins. */
-export type Send<T> = (connection: Connection, attempt: Attempt) => Promise<T>;
+/** Sends one attempt. Its transfer is cancelled unless it wins. */
+export type Send<T> = (connection: Connection, attempt: Attempt<T>) => void;
 
-export class Call {
-  readonly #ended = new AbortController();
-  readonly #startedAt = performance.now();
-  readonly #running = new Set<AbortController>();
-  readonly #timers: NodeJS.Timeout[] = [];
-  readonly #subscriptions: (() => void)[] = [];
+class NodeAttempt<T> implements Attempt<T> {
+  transfer: Cancellable | undefined;
+  /** When the next attempt starts unless a response has begun. */
+  overtakeAt: number | undefined;
+  overtake: NodeJS.Timeout | undefined;
+  /** Starts the next attempt. Unset once that has happened. */
+  onDue: ((node: Node) => void) | undefined;
+  onSettled: (() => void) | undefined;
+
+  constructor(
+    private readonly call: Call<T>,
+    readonly node: Node,
+    readonly sentAt: number,
+    readonly deadline: number,
+  ) {}
+
+  succeed(response: T): void {
+    this.responseBegan();
+    this.call.attemptSucceeded(this, response);
+    this.onSettled?.();
+  }
+
+  fail(error: Error): void {
+    this.responseBegan();
+    this.call.attemptFailed(this, error);
+    this.onSettled?.();
+  }
+
+  fellSilent(): void {
+    this.startNext();
+  }
+
+  responseBegan(): void {
+    this.overtakeAt = undefined;
+    if (this.overtake) clearTimeout(this.overtake);
+  }
+
+  repeated(): void {
+    this.call.attemptRepeated();
+  }
+
+  startNext(): void {
+    const { onDue } = this;
+    this.onDue = undefined;
+    onDue?.(this.node);
+  }
+}
+
+export class Call<T> implements TimedCall {
+  readonly startedAt = performance.now();
+  readonly result: Promise<T>;
+  #resolve!: (response: T) => void;
+  #reject!: (error: unknown) => void;
+  #send!: Send<T>;
+  #isLarge = false;
+  /** Why the call has ended. */
+  #end: { reason: unknown } | undefined;
+  #controller: AbortController | undefined;
+  #unsubscribe: (() => void) | undefined;
+  #timer: NodeJS.Timeout | undefined;
+  #running: NodeAttempt<T>[] = [];
   /** The errors of the current round. */
-  #errors: HoldfastError[] = [];
+  readonly #errors: HoldfastError[] = [];
   #lastError: HoldfastError | undefined;
   #refusals = 0;
-  #hasWinner = false;
   /** The attempts that were sent and are not known to have been refused. */
   #inDoubt = 0;
   /** The attempt that was overtaken at half time. */
   #overdue: { node: Node; settled: Promise<unknown> } | undefined;
 
-  /** Starts the call's time. `end` must follow. */
+  /** Starts the call's time. */
   constructor(
     private readonly cluster: Cluster,
+    private readonly calls: Calls,
     private readonly plan: Plan,
-    closed: AbortSignal,
-    signal: AbortSignal | undefined,
+    private readonly timeoutMs: number,
   ) {
-    cluster.calls++;
-    this.#timers.push(setTimeout(() => this.#fail(this.#timeoutError()), plan.timeoutMs));
-    this.#subscriptions.push(follow(this.#ended, signal));
-    this.#subscriptions.push(onAbort(closed, (reason) => this.#fail(reason)));
+    this.result = new Promise((resolve, reject) => {
+      this.#resolve = resolve;
+      this.#reject = reject;
+    });
+    calls.add(this, this.startedAt);
+    if (timeoutMs < 4 * TIMER_DELAY_MS) this.startTimers();
+    if (plan.signal) this.#unsubscribe = onAbort(plan.signal, (reason) => this.#abort(reason));
   }
 
-  /** Aborts with the call's error. */
+  get hasEnded(): boolean {
+    return this.#end !== undefined;
+  }
+
+  /** Aborts when the call ends. */
   get signal(): AbortSignal {
-    return this.#ended.signal;
+    this.#controller ??= new AbortController();
+    if (this.#end) this.#controller.abort(this.#end.reason);
+    return this.#controller.signal;
   }
 
   /** A large request is not repeated at half time, because it may still be on its way. */
-  run<T>(send: Send<T>, isLarge = false): Promise<T> {
-    return new Promise((resolve, reject) => {
-      onAbort(this.signal, reject);
-      this.#rounds((node, connection) => this.#attempt(node, connection, send, isLarge, resolve)).catch(reject);
-    });
+  run(send: Send<T>, isLarge = false): void {
+    if (this.#end) return;
+    this.#send = send;
+    this.#isLarge = isLarge;
+    const now = performance.now();
+    const first = this.cluster.find(this.plan.need, NO_NODES, now, now, this.#headStartMs);
+    const goOn = (tried?: Node) => void this.#rounds(tried).catch((error: unknown) => this.#abort(error));
+    if (typeof first === "object") this.#attempt(first, now, goOn);
+    else goOn();
   }
 
-  end(): void {
-    this.cluster.calls--;
-    this.#timers.forEach(clearTimeout);
-    this.#subscriptions.forEach((unsubscribe) => unsubscribe());
-    this.#ended.abort(FINISHED);
-    this.#running.forEach((attempt) => attempt.abort(FINISHED));
+  startTimers(): void {
+    if (this.#timer || this.#end) return;
+    this.#timer = setTimeout(() => this.fail(this.#timeoutError()), Math.max(this.timeoutMs - this.#elapsedMs, 1));
+    for (const attempt of this.#running) this.#scheduleOvertake(attempt);
+  }
+
+  fail(cause: Error): void {
+    if (!(cause instanceof HoldfastError)) return this.#abort(cause);
+    // Calls share connection errors, so each gets a copy for its own outcome.
+    const error = new HoldfastError(cause.reason, cause.code, cause.message, cause.metadata, cause.retryAfterMs);
+    if (this.plan.isWrite && this.#inDoubt > 0) error.applied = "unknown";
+    this.#abort(error);
+  }
+
+  attemptSucceeded(attempt: NodeAttempt<T>, response: T): void {
+    const overdue = this.#overdue;
+    if (!overdue || overdue.node === attempt.node) return this.#win(attempt, response);
+    const prevail = () => {
+      if (!this.#end) overdue.node.avoid(this.plan.need, this.#elapsedMs);
+      this.#win(attempt, response);
+    };
+    sleep(Math.min(GRACE_MS, (this.timeoutMs - this.#elapsedMs) / 2), this.signal, overdue.settled).then(
+      prevail,
+      prevail,
+    );
+  }
+
+  attemptFailed(attempt: NodeAttempt<T>, error: Error): void {
+    if (this.#end) return;
+    this.#running = this.#running.filter((other) => other !== attempt);
+    if (!(error instanceof HoldfastError)) return this.fail(error);
+    if (isNodeFault(error) && error.reason !== "CONNECTION") {
+      attempt.node.avoid(this.plan.need, performance.now() - attempt.sentAt);
+    }
+    this.#record(error);
+    if (!this.#end) attempt.startNext();
+  }
+
+  attemptRepeated(): void {
+    this.#inDoubt++;
   }
 
   get #elapsedMs(): number {
-    return performance.now() - this.#startedAt;
+    return performance.now() - this.startedAt;
   }
 
-  async #rounds(attempt: (node: Node, connection: Connection) => Promise<void>): Promise<void> {
-    const { need, timeoutMs } = this.plan;
-    const headStartMs = Math.max(Math.min(HEAD_START_MS, timeoutMs / 4), timeoutMs / 10);
+  get #headStartMs(): number {
+    return Math.max(Math.min(HEAD_START_MS, this.timeoutMs / 4), this.timeoutMs / 10);
+  }
+
+  /** @param first The node of an attempt that has already been made. */
+  async #rounds(first: Node | undefined): Promise<void> {
+    this.startTimers();
     for (let round = 0; ; round++) {
-      const tried = new Set<Node>();
-      for (let next; (next = await this.cluster.pick(need, tried, headStartMs, this.signal));) {
+      const tried = new Set(first && round === 0 ? [first] : []);
+      // A crowd that moves on at once would overload the next node too.
+      while (tried.size === 0 || this.#errors.at(-1)?.code !== status.RESOURCE_EXHAUSTED) {
+        const next = await this.cluster.pick(this.plan.need, tried, this.#headStartMs, this.signal);
+        if (!next) break;
         this.signal.throwIfAborted();
         tried.add(next.node);
-        await attempt(next.node, next.connection);
-        // A crowd that moves on at once would overload the next node too.
-        if (this.#errors.at(-1)?.code === status.RESOURCE_EXHAUSTED) break;
+        await new Promise((due) => this.#attempt(next, performance.now(), due));
       }
       const errors = this.#errors.splice(0);
       const askedMs = Math.max(
         0,
         ...errors.map((error) => (error.metadata.leaderless_ms ? 0 : (error.retryAfterMs ?? 0))),
       );
-      if (this.#isHopeless(errors, tried.size, askedMs)) return this.#fail(this.#timeoutError());
+      if (this.#isHopeless(errors, tried.size, askedMs)) return this.fail(this.#timeoutError());
       const backoffMs = Math.min(PAUSE_MS * 2 ** round, tried.size ? PAUSE_MS_MAX : 2 * PAUSE_MS);
       await sleep(askedMs + backoffMs * (0.5 + Math.random() / 2), this.signal);
     }
@@ -118,8 +229,9 @@ export class Call {
 
   /** Returns whether waiting for the deadline is pointless after a round with these errors. */
   #isHopeless(errors: HoldfastError[], attempts: number, askedMs: number): boolean {
-    const { timeoutMs, failFast = false } = this.plan;
-    if (this.#running.size) return false;
+    const { timeoutMs } = this;
+    const { failFast = false } = this.plan;
+    if (this.#running.length) return false;
     if (attempts === 0) return failFast && this.#elapsedMs > FAIL_FAST_MS;
     if (errors.some((error) => error.reason === "COMPACTED")) {
       this.#lastError = errors.find((error) => error.reason === "COMPACTED");
@@ -133,52 +245,27 @@ export class Call {
     );
   }
 
-  /** Resolves when the next attempt is due. */
-  #attempt<T>(node: Node, connection: Connection, send: Send<T>, isLarge: boolean, win: (response: T) => void) {
-    return new Promise<void>((next) => {
-      const { need, timeoutMs } = this.plan;
-      const sentAtMs = this.#elapsedMs;
-      const controller = new AbortController();
-      let overtake: NodeJS.Timeout | undefined;
-      this.#running.add(controller);
-      this.#inDoubt++;
-      const response = send(connection, {
-        deadline: this.#startedAt + timeoutMs,
-        signal: controller.signal,
-        onSilent: next,
-        onHeaders: () => clearTimeout(overtake),
-      });
-      const succeed = async (value: T) => {
-        clearTimeout(overtake);
-        const overdue = this.#overdue;
-        if (overdue && overdue.node !== node) {
-          await sleep(Math.min(GRACE_MS, (timeoutMs - this.#elapsedMs) / 2), this.signal, overdue.settled);
-          if (this.#hasWinner) return;
-          overdue.node.avoid(need, this.#elapsedMs);
-        }
-        if (this.#hasWinner || this.signal.aborted) return;
-        this.#hasWinner = true;
-        this.#running.delete(controller);
-        win(value);
-      };
-      const fail = (error: Error) => {
-        clearTimeout(overtake);
-        this.#running.delete(controller);
-        if (this.signal.aborted) return;
-        if (!(error instanceof HoldfastError)) return this.#fail(error);
-        if (isNodeFault(error) && error.reason !== "CONNECTION") node.avoid(need, this.#elapsedMs - sentAtMs);
-        this.#record(error);
-        next();
-      };
-      const settled = response.then(succeed, fail).catch(() => {});
-      if (isLarge || sentAtMs >= timeoutMs / 2) return;
-      // A node can pass health checks and still hold a call, as when it is cut off or behind a proxy.
-      const overdue = () => {
-        this.#overdue = { node, settled };
-        next();
-      };
-      this.#timers.push((overtake = setTimeout(overdue, Math.max(timeoutMs / 2 - sentAtMs, timeoutMs / 4))));
-    });
+  #attempt({ node, connection }: Target, now: number, onDue: (node: Node) => void): void {
+    const { startedAt, timeoutMs } = this;
+    const attempt = new NodeAttempt(this, node, now, startedAt + timeoutMs);
+    const halfTime = startedAt + timeoutMs / 2;
+    attempt.onDue = onDue;
+    if (!this.#isLarge && now < halfTime) attempt.overtakeAt = Math.max(halfTime, now + timeoutMs / 4);
+    if (this.#timer) this.#scheduleOvertake(attempt);
+    this.#running.push(attempt);
+    this.#inDoubt++;
+    this.#send(connection, attempt);
+  }
+
+  /** A node can pass health checks and still hold a call, as when it is cut off or behind a proxy. */
+  #scheduleOvertake(attempt: NodeAttempt<T>): void {
+    if (attempt.overtakeAt === undefined) return;
+    const overtake = () => {
+      if (attempt.transfer?.isArriving) return void (attempt.overtake = setTimeout(overtake, GRACE_MS));
+      this.#overdue = { node: attempt.node, settled: new Promise<void>((resolve) => (attempt.onSettled = resolve)) };
+      attempt.startNext();
+    };
+    attempt.overtake = setTimeout(overtake, Math.max(attempt.overtakeAt - performance.now(), 1));
   }
 
   /** Records an attempt's error, and fails the call if another attempt cannot help. */
@@ -187,7 +274,7 @@ export class Call {
     // The cluster remembers the outcome of a request ID, so a failed precondition holds for all attempts.
     if (error.reason === "VERSION_CONFLICT" || error.reason === "LEASE_LOST") this.#inDoubt = 0;
     // An attempt's deadline races the call's timer, and both must report the same cause.
-    if (error.reason === "DEADLINE") return this.#fail(this.#lastError ?? error);
+    if (error.reason === "DEADLINE") return this.fail(this.#lastError ?? error);
     this.#errors.push(error);
     if (error.reason !== "CONNECTION" || !this.#lastError) this.#lastError = error;
     const isRefusal =
@@ -196,19 +283,36 @@ export class Call {
         : error.code === status.RESOURCE_EXHAUSTED && error.retryAfterMs !== undefined;
     // Another node may still have the changes that this one has compacted.
     const mayRetry = isRefusal ? ++this.#refusals < REFUSALS_MAX : isNodeFault(error) || error.reason === "COMPACTED";
-    if (!mayRetry) this.#fail(error);
+    if (!mayRetry) this.fail(error);
   }
 
   #timeoutError(): HoldfastError {
-    const known = this.#lastError ?? (this.#running.size ? undefined : this.cluster.error);
-    return known ?? deadlineError(`no response within ${this.plan.timeoutMs} ms`);
+    const known = this.#lastError ?? (this.#running.length ? undefined : this.cluster.error);
+    return known ?? deadlineError(`no response within ${this.timeoutMs} ms`);
   }
 
-  #fail(cause: Error): void {
-    if (!(cause instanceof HoldfastError)) return this.#ended.abort(cause);
-    // Calls share connection errors, so each gets a copy for its own outcome.
-    const error = new HoldfastError(cause.reason, cause.code, cause.message, cause.metadata, cause.retryAfterMs);
-    if (this.plan.isWrite && this.#inDoubt > 0) error.applied = "unknown";
-    this.#ended.abort(error);
+  #win(winner: NodeAttempt<T>, response: T): void {
+    if (this.#end) return;
+    this.#resolve(response);
+    this.#finish(SUCCEEDED, winner);
+  }
+
+  #abort(reason: unknown): void {
+    if (this.#end) return;
+    this.#reject(reason);
+    this.#finish({ reason });
+  }
+
+  #finish(end: { reason: unknown }, winner?: NodeAttempt<T>): void {
+    this.#end = end;
+    this.calls.delete(this);
+    if (this.#timer) clearTimeout(this.#timer);
+    this.#unsubscribe?.();
+    this.#controller?.abort(end.reason);
+    for (const attempt of this.#running) {
+      if (attempt === winner) continue;
+      attempt.responseBegan();
+      attempt.transfer?.cancel();
+    }
   }
 }

@@ -9,9 +9,9 @@ import * as grpc from "@grpc/grpc-js";
 import { lookup } from "node:dns/promises";
 import { setMaxListeners } from "node:events";
 import { isIP, type Socket } from "node:net";
-import { connect, type SecureContext } from "node:tls";
+import { connect, type SecureContext, type TLSSocket } from "node:tls";
+import { MESSAGE_BYTES_MAX } from "../wire/frames";
 
-export const MESSAGE_BYTES_MAX = 10 << 20;
 const RESOLVE_INTERVAL_MS = 1000;
 const SCHEME = "holdfast";
 const DIALER_OPTION = "holdfast.dialer";
@@ -22,8 +22,19 @@ export interface Security {
   token: string | undefined;
 }
 
+/** The far end of a socket, and the name that it was resolved from. */
+export interface Peer {
+  ip: string;
+  port: number;
+  host: string;
+}
+
 export class Dialer extends grpc.ChannelCredentials {
   readonly channel: grpc.Channel;
+  /** The peer of the latest socket. */
+  peer: Peer | undefined;
+  /** Whether a call in progress does. */
+  keepsProcessAlive = true;
   readonly #addresses: readonly string[];
   readonly #security: Security;
   readonly #closed = new AbortController();
@@ -92,7 +103,7 @@ export class Dialer extends grpc.ChannelCredentials {
         })
       : grpc.credentials.createEmpty();
     return {
-      connect: async (socket) => ({ socket: await this.#secure(socket), secure: this._isSecure() }),
+      connect: async (socket) => ({ socket: this.#detach(await this.#secure(socket)), secure: this._isSecure() }),
       waitForReady: () => Promise.resolve(),
       getCallCredentials: () => credentials,
       destroy() {},
@@ -103,16 +114,38 @@ export class Dialer extends grpc.ChannelCredentials {
     this.#sockets.add(socket);
     socket.on("close", () => this.#sockets.delete(socket)).on("error", () => {});
     this.#closed.signal.throwIfAborted();
-    const { tls: secureContext, serverName } = this.#security;
-    if (!secureContext) return socket;
-    const host = serverName ?? this.#hosts.get(`${socket.remoteAddress} ${socket.remotePort}`) ?? socket.remoteAddress;
-    // The certificate must match `host`. SNI does not allow IP addresses.
-    const servername = host && !isIP(host) ? host : undefined;
+    const { remoteAddress: ip = "", remotePort: port = 0 } = socket;
+    const host = this.#hosts.get(`${ip} ${port}`) ?? ip;
+    this.peer = { ip, port, host };
+    if (!this.#security.tls) return socket;
     return new Promise((resolve, reject) => {
-      const secured = connect({ socket, secureContext, host, servername, ALPNProtocols: ["h2"] });
+      const secured = startTls(socket, this.#security, host, "h2");
       secured.on("secureConnect", () => resolve(secured)).on("error", reject);
     });
   }
+
+  /** grpc-js references the socket for as long as it has a call, and has no option against that. */
+  #detach(socket: Socket): Socket {
+    if (!this.keepsProcessAlive) socket.unref().ref = () => socket;
+    return socket;
+  }
+}
+
+/** The certificate must match the configured name, or else `peerHost`. */
+export function startTls(socket: Socket, security: Security, peerHost: string, protocol: string): TLSSocket {
+  const host = security.serverName ?? peerHost;
+  // SNI does not allow IP addresses.
+  return connect({
+    socket,
+    ALPNProtocols: [protocol],
+    secureContext: security.tls,
+    host,
+    servername: isIP(host) ? undefined : host,
+  });
+}
+
+export function identity(bytes: Buffer): Buffer {
+  return bytes;
 }
 
 export function shuffled<T>(items: readonly T[]): T[] {

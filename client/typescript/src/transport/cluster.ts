@@ -5,15 +5,19 @@
 
 import { sleep } from "../abort";
 import type { HoldfastError } from "../errors";
+import type { Calls } from "./calls";
 import type { Security } from "./channel";
 import type { Connection } from "./connection";
 import { Node, type Need, type Observer } from "./node";
 
 const POLL_MS = 50;
 
+export interface Target {
+  node: Node;
+  connection: Connection;
+}
+
 export class Cluster implements Observer {
-  /** The number of calls in progress. */
-  calls = 0;
   #nodes: Node[] = [];
   /** Former members whose calls may still be running. */
   #removed: Node[] = [];
@@ -22,6 +26,7 @@ export class Cluster implements Observer {
   constructor(
     readonly endpoints: readonly string[],
     readonly security: Security,
+    private readonly calls: Calls,
   ) {
     this.setMembers([], []);
   }
@@ -45,29 +50,41 @@ export class Cluster implements Observer {
   }
 
   /**
-   * Returns the best untried node that responds, or undefined if all of them have failed. A node whose health is
-   * unknown gets a head start, and then races the nodes after it.
+   * Returns the best untried node that responds, or whether there is one to wait for. A node whose health is unknown
+   * gets a head start from `startedAt`, and then races the nodes after it.
    */
+  find(
+    need: Need,
+    tried: ReadonlySet<Node>,
+    startedAt: number,
+    now: number,
+    headStartMs: number,
+  ): Target | "probing" | "failed" {
+    let isProbing = false;
+    for (const node of this.#ranked(need, now)) {
+      if (tried.has(node)) continue;
+      const connection = node.ready;
+      if (connection) return { node, connection };
+      const probedAt = node.probe();
+      if (node.error) continue;
+      isProbing = true;
+      if (now < Math.min(startedAt, probedAt) + headStartMs) break;
+    }
+    return isProbing ? "probing" : "failed";
+  }
+
+  /** Waits until `find` has a node. Returns undefined if all of them have failed. */
   async pick(
     need: Need,
     tried: ReadonlySet<Node>,
     headStartMs: number,
     signal: AbortSignal,
-  ): Promise<{ node: Node; connection: Connection } | undefined> {
+  ): Promise<Target | undefined> {
     const startedAt = performance.now();
     for (;;) {
       signal.throwIfAborted();
-      let isProbing = false;
-      for (const node of this.#ranked(need)) {
-        if (tried.has(node)) continue;
-        const connection = node.ready;
-        if (connection) return { node, connection };
-        const probedAt = node.probe();
-        if (node.error) continue;
-        isProbing = true;
-        if (performance.now() < Math.min(startedAt, probedAt) + headStartMs) break;
-      }
-      if (!isProbing) return undefined;
+      const found = this.find(need, tried, startedAt, performance.now(), headStartMs);
+      if (found !== "probing") return found === "failed" ? undefined : found;
       let wake = () => {};
       const changed = new Promise<void>((resolve) => this.#waiting.add((wake = resolve)));
       await sleep(POLL_MS, signal, changed).finally(() => this.#waiting.delete(wake));
@@ -75,7 +92,7 @@ export class Cluster implements Observer {
   }
 
   isBusy(): boolean {
-    return this.calls > 0;
+    return this.calls.size > 0;
   }
 
   changed(fellSilent: boolean): void {
@@ -90,8 +107,9 @@ export class Cluster implements Observer {
     for (const node of [...this.#nodes, ...this.#removed]) node.connections.forEach((connection) => connection.close());
   }
 
-  #ranked(need: Need): Node[] {
-    const avoided = this.#nodes.filter((node) => node.isAvoided(need));
+  #ranked(need: Need, now: number): Node[] {
+    if (!this.#nodes.some((node) => node.isAvoided(need, now))) return this.#nodes;
+    const avoided = this.#nodes.filter((node) => node.isAvoided(need, now));
     for (const node of avoided) if (!node.isServing) node.probe();
     return [...this.#nodes.filter((node) => !avoided.includes(node)), ...avoided];
   }

@@ -29,15 +29,15 @@ export class Discovery {
   ) {}
 
   /** Starts a refresh if one is due. The first calls of a client with a region wait for it, so that they stay local. */
-  async prepare(timeoutMs: number, signal: AbortSignal): Promise<void> {
-    const now = performance.now();
+  prepare(timeoutMs: number, call: { startedAt: number; signal: AbortSignal }): Promise<unknown> | undefined {
+    const now = call.startedAt;
     if (now >= this.#nextAt) {
       this.#nextAt = Infinity;
       const done = this.#refresh().finally(() => (this.#first!.until = 0));
       this.#first ??= { done, until: this.region ? now + timeoutMs / 2 : 0 };
     }
     const { done, until } = this.#first!;
-    if (now < until) await sleep(Math.min(until - now, timeoutMs / 2), signal, done);
+    return now < until ? sleep(Math.min(until - now, timeoutMs / 2), call.signal, done) : undefined;
   }
 
   async #refresh(): Promise<void> {

@@ -1,7 +1,7 @@
 /** What all sessions of a client share: its nodes, request IDs and background work. */
 
 import { status } from "@grpc/grpc-js";
-import { follow, sleep } from "../abort";
+import { sleep } from "../abort";
 import { timeout } from "../convert";
 import { closedError, connectionError, HoldfastError } from "../errors";
 import type { RequestId } from "../generated/holdfast/v1/RequestId";
@@ -9,11 +9,12 @@ import { RequestIds } from "../request-ids";
 import { v1 } from "../schema";
 import type { Settings } from "../settings";
 import type { CallOptions } from "../types";
+import { MESSAGE_BYTES_MAX } from "../wire/frames";
 import { Call, type Plan } from "./call";
-import { MESSAGE_BYTES_MAX } from "./channel";
+import { Calls } from "./calls";
 import { Cluster } from "./cluster";
-import type { RawMethod } from "./connection";
 import { Discovery } from "./discovery";
+import type { RawMethod, Request, Waiting } from "./request";
 
 const LARGE_REQUEST_BYTES = 64 << 10;
 /** Ends a write's retries well before the cluster forgets an idle client's outcomes, after 10 minutes. */
@@ -29,7 +30,7 @@ export interface Method<Q, R> extends RawMethod<R> {
   requestSerialize: (request: Q) => Buffer;
 }
 
-export type Options = CallOptions & Omit<Plan, "timeoutMs">;
+export type Options = CallOptions & Plan;
 
 /** A server stream whose first message has arrived. */
 export interface Stream<T> {
@@ -44,13 +45,14 @@ export class Transport {
   readonly #discovery: Discovery | undefined;
   readonly #requestIds = new RequestIds();
   readonly #closing = new AbortController();
-  readonly #closed = new AbortController();
+  readonly #calls = new Calls();
   readonly #tasks = new Set<Promise<unknown>>();
   readonly #warned = new Set<string>();
   #nextWarningAt = 0;
+  #isClosed = false;
 
   constructor(readonly settings: Settings) {
-    this.cluster = new Cluster(settings.endpoints, settings.security);
+    this.cluster = new Cluster(settings.endpoints, settings.security, this.#calls);
     const source = { list: () => this.#members(), warn: this.warn.bind(this) };
     if (settings.discover) this.#discovery = new Discovery(this.cluster, settings.region, settings.zone, source);
   }
@@ -60,15 +62,24 @@ export class Transport {
     return this.#closing.signal;
   }
 
-  unary<Q, R>(method: Method<Q, R>, request: Q, options: Options): Promise<R> {
-    return this.#call(options, (call) => this.#send(call, method, request));
+  request<R>(request: Request<R>, options: Options): Promise<R> {
+    return this.#call(options, (call) => this.#send(call, request));
   }
 
-  write<Q extends { requestId?: RequestId | null }, R>(method: Method<Q, R>, request: Q, options: CallOptions) {
+  write<Q extends { requestId?: RequestId | null }, R>(
+    method: Method<Q, R>,
+    request: Q,
+    options: CallOptions,
+  ): Promise<R> {
     const timeoutMs = Math.min(timeout(options.timeoutMs ?? this.settings.timeoutMs), WRITE_MS_MAX);
-    return this.#call({ signal: options.signal, timeoutMs, need: "leader", isWrite: true }, (call) =>
-      this.#requestIds.use(call.signal, (requestId) => this.#send(call, method, { ...request, requestId })),
-    );
+    return this.#call<R>({ signal: options.signal, timeoutMs, need: "leader", isWrite: true }, (call) => {
+      const send = (requestId: RequestId) => {
+        const body = method.requestSerialize({ ...request, requestId });
+        this.#send(call, { method, body, keys: undefined, tracker: undefined });
+        return call.result;
+      };
+      this.#requestIds.use(call, send).catch((error: Error) => call.fail(error));
+    });
   }
 
   stream<Q, R>(method: Method<Q, R>, request: Q, options: Options): Promise<Stream<R>> {
@@ -103,7 +114,8 @@ export class Transport {
     while (this.#tasks.size && performance.now() < deadline) {
       await sleep(deadline - performance.now(), undefined, Promise.all(this.#tasks));
     }
-    this.#closed.abort(closedError());
+    this.#isClosed = true;
+    this.#calls.fail(closedError());
     this.cluster.close();
   }
 
@@ -117,45 +129,54 @@ export class Transport {
     else process.emitWarning(warning);
   }
 
-  async #call<T>(options: Options, run: (call: Call) => Promise<T>, discovery = this.#discovery ?? null): Promise<T> {
+  #call<T>(options: Options, run: (call: Call<T>) => void, discovery = this.#discovery ?? null): Promise<T> {
     const timeoutMs = timeout(options.timeoutMs ?? this.settings.timeoutMs);
-    const call = new Call(this.cluster, { ...options, timeoutMs }, this.#closed.signal, options.signal);
+    const call = new Call<T>(this.cluster, this.#calls, options, timeoutMs);
+    if (this.#isClosed) call.fail(closedError());
+    if (call.hasEnded) return call.result;
     try {
-      call.signal.throwIfAborted();
-      if (discovery) await discovery.prepare(timeoutMs, call.signal);
-      return await run(call);
-    } finally {
-      call.end();
+      const prepared = discovery?.prepare(timeoutMs, call);
+      if (prepared) prepared.then(() => run(call)).catch((error: Error) => call.fail(error));
+      else run(call);
+    } catch (error) {
+      call.fail(error as Error);
     }
+    return call.result;
   }
 
-  #send<Q, R>(call: Call, method: Method<Q, R>, request: Q): Promise<R> {
-    const bytes = method.requestSerialize(request);
-    if (bytes.length > MESSAGE_BYTES_MAX) {
-      const message = `the request has ${bytes.length} bytes, and the limit is ${MESSAGE_BYTES_MAX}`;
+  #send<R>(call: Call<R>, request: Request<R>): void {
+    const { length } = request.body;
+    if (length > MESSAGE_BYTES_MAX) {
+      const message = `the request has ${length} bytes, and the limit is ${MESSAGE_BYTES_MAX}`;
       throw new HoldfastError("TOO_LARGE", status.RESOURCE_EXHAUSTED, message);
     }
-    return call.run(
-      (connection, attempt) => connection.unary(method, bytes, attempt),
-      bytes.length > LARGE_REQUEST_BYTES,
-    );
+    call.run((connection, attempt) => connection.send(request, attempt, attempt.sentAt), length > LARGE_REQUEST_BYTES);
   }
 
-  #open<Q, R>(call: Call, method: Method<Q, R>, request: Q): Promise<Stream<R>> {
-    const bytes = method.requestSerialize(request);
-    return call.run(async (connection, attempt) => {
+  #open<Q, R>(call: Call<Stream<R>>, method: Method<Q, R>, request: Q): void {
+    const body = method.requestSerialize(request);
+    call.run((connection, attempt) => {
       const cancelled = new AbortController();
-      follow(cancelled, attempt.signal);
+      const cancel = (reason?: Error) => cancelled.abort(reason);
       // Unlike a unary call, a stream loses nothing by moving to another node.
-      const onSilent = () => cancelled.abort(connectionError(`${connection.address} does not respond`));
-      const messages = connection.stream(method, bytes, { ...attempt, signal: cancelled.signal, onSilent });
+      const watched: Waiting = {
+        deadline: attempt.deadline,
+        fellSilent: () => cancel(connectionError(`${connection.address} does not respond`)),
+        responseBegan: () => attempt.responseBegan(),
+      };
+      attempt.transfer = { cancel };
+      const messages = connection.rpc.stream(method, body, watched, cancelled.signal);
       const next = async () => (await messages.next()).value;
-      return { first: await next(), next, cancel: (reason) => cancelled.abort(reason) };
+      next().then(
+        (first) => attempt.succeed({ first, next, cancel }),
+        (error: Error) => attempt.fail(error),
+      );
     });
   }
 
   async #members() {
-    const open = (call: Call) => this.#open(call, v1.ClusterService.service.WatchMembers, {});
+    const method = v1.ClusterService.service.WatchMembers;
+    const open = (call: Call<Stream<ReturnType<typeof method.responseDeserialize>>>) => this.#open(call, method, {});
     const stream = await this.#call({ need: "local", failFast: true }, open, null);
     stream.cancel();
     return stream.first.members;

@@ -39,7 +39,8 @@ export class Node implements Owner {
   }
 
   get ready(): Connection | undefined {
-    return this.connections.find((connection) => connection.isReady);
+    for (const connection of this.#connections) if (connection.isReady) return connection;
+    return undefined;
   }
 
   /** Checks the node's health in the background, and returns the time at which that check started. */
@@ -58,8 +59,8 @@ export class Node implements Owner {
     this.#avoidedUntil[need] = Math.max(this.#avoidedUntil[need], until);
   }
 
-  isAvoided(need: Need): boolean {
-    return !this.isServing || performance.now() < this.#avoidedUntil[need];
+  isAvoided(need: Need, now: number): boolean {
+    return !this.isServing || now < this.#avoidedUntil[need];
   }
 
   isBusy(): boolean {
