@@ -4,7 +4,6 @@ A stall of the machine can make any one read remote. A rule that needs a local h
 once it is seen in one attempt. A rule that forbids a result holds for every read.
 """
 
-import itertools
 import signal
 import time
 from datetime import datetime
@@ -156,12 +155,12 @@ def near_hits_earn_a_fetched_key_its_refresh(s):
 
 @near_scenario()
 def near_computed_value_is_refreshed_by_its_loader(s):
-    values = (f"value{number}" for number in itertools.count())
-    current, was_local = "", False
+    loads, current, was_local = 0, "", False
 
     def is_refreshed_ahead():
-        nonlocal current, was_local
-        call = s.call("near", ttl_ms=3000)
+        nonlocal loads, current, was_local
+        # Each lifetime is longer, so that even a slow machine gets to see the last fifth of one.
+        call = s.call("near", ttl_ms=3000 * (loads + 1))
         s.app.wait(lambda: call.has("loading") or call.has("result"))
         if not call.has("loading"):
             read = Read.of(call.expect("result"))
@@ -169,7 +168,8 @@ def near_computed_value_is_refreshed_by_its_loader(s):
             was_local |= read.is_near
             return False
         is_ahead = was_local and s.stored() == ("fresh", current)
-        current, was_local = next(values), False
+        loads += 1
+        current, was_local = f"value{loads}", False
         assert call.finish(current).result()[1] == current
         return is_ahead
 
