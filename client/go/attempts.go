@@ -68,11 +68,12 @@ func (a *attempts) prepare(ctx context.Context, config *Config, terms callTerms,
 	return len(a.encoded.request)
 }
 
-// start makes an attempt on the route if it can, and a unary one otherwise.
-func (a *attempts) start(ctx context.Context, conn *connection, route route, now time.Time) {
+// start makes an attempt on the route if it can, and a unary one otherwise. If no other is running, it may wait briefly
+// for the result.
+func (a *attempts) start(ctx context.Context, conn *connection, route route, now time.Time, isOnly bool) {
 	if a.encoded.field != 0 && route != unaryRoute {
 		if stream := conn.lanes[route].stream(); stream != nil {
-			if id := stream.submit(&a.encoded, now, a.deadline, a.results); id != 0 {
+			if id := stream.submit(ctx, &a.encoded, now, a.deadline, a.results, isOnly); id != 0 {
 				a.onStreams = append(a.onStreams, streamAttempt{stream, id})
 				return
 			}

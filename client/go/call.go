@@ -55,7 +55,7 @@ func call[Request proto.Message, Response any](
 	return finishCall[Response](ctx, startCall(ctx, p, terms, send, request))
 }
 
-// startCall begins a call, and does not wait. Its caller must pass the result to finishCall.
+// startCall begins a call, and waits for readingTime at most. Its caller must pass the result to finishCall.
 func startCall[Request proto.Message, Response any](
 	ctx context.Context, p *pool, terms callTerms, send method[Request, Response], request Request,
 ) *retries {
@@ -146,23 +146,26 @@ type retries struct {
 // await returns true when the call is over, or false at the limit, unless that is zero.
 func (r *retries) await(ctx context.Context, limit time.Time) bool {
 	for r.response == nil && r.failure == nil {
+		if len(r.attempts.results) > 0 {
+			r.receive(ctx, <-r.attempts.results)
+			continue
+		}
 		// The end of a connection also signals that of the client, and each channel has a cost.
 		var closed <-chan struct{}
 		if r.latest == nil || r.wake == nil {
 			closed = r.pool.ctx.Done()
 		}
-		r.timer.Reset(earliest(earliest(r.stallsAt, r.deadline), limit).Sub(r.now))
+		r.timer.Reset(time.Until(earliest(earliest(r.stallsAt, r.deadline), limit)))
 		select {
 		case result := <-r.attempts.results:
-			if r.receive(ctx, result); r.response != nil || r.failure != nil {
-				return true
-			}
+			r.receive(ctx, result)
+			continue
 		case <-r.wake:
 			r.latest = nil
 		case <-r.timer.C:
-			if r.now = time.Now(); !r.now.Before(r.stallsAt) {
+			if now := time.Now(); !now.Before(r.stallsAt) {
 				r.stalled()
-			} else if !limit.IsZero() && r.now.Before(r.deadline) {
+			} else if !limit.IsZero() && now.Before(r.deadline) {
 				return false
 			}
 		case <-ctx.Done():
@@ -214,18 +217,23 @@ func (r *retries) interruption(ctx context.Context) error {
 
 // receive takes the result of an attempt while the call is running.
 func (r *retries) receive(ctx context.Context, result attemptResult) {
-	if result.response == nil {
-		r.now = time.Now()
+	if result.response != nil {
+		result.conn.users.Done()
+		r.record(result)
+		return
 	}
-	if result.response == nil && result.failure == nil && r.interruption(ctx) == nil {
-		r.attempts.start(ctx, result.conn, result.resendOn, r.now)
+	r.now = time.Now()
+	isRunning := r.interruption(ctx) == nil
+	if result.failure == nil && isRunning {
+		r.attempts.start(ctx, result.conn, result.resendOn, r.now, r.running == 1)
 		return
 	}
 	result.conn.users.Done()
-	r.record(result)
-	if result.failure != nil && r.interruption(ctx) == nil && !r.shouldRetry(result) {
+	if r.record(result); isRunning && !r.shouldRetry(result) {
 		r.failure = result.failure
+		return
 	}
+	r.advance(ctx)
 }
 
 // startNext starts an attempt, or ends the round. It returns a channel to wait on, or an error that ends the call.
@@ -240,7 +248,7 @@ func (r *retries) startNext(ctx context.Context) (<-chan struct{}, *Error) {
 			// Behind a proxy, the stream may lead to a frozen node while unary calls reach others.
 			route = unaryRoute
 		}
-		r.attempts.start(ctx, conn, route, r.now)
+		r.attempts.start(ctx, conn, route, r.now, r.running == 1)
 		return nil, nil
 	}
 	if r.running == 0 {

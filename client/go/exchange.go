@@ -26,8 +26,8 @@ const (
 
 // exchange is one Exchange stream. docs/dev/exchange.md describes the protocol.
 //
-// A caller writes by itself unless another is writing, or the write might block. One goroutine reads, and never waits
-// for a caller.
+// A caller writes by itself unless another is writing, or the write might block. Whoever has the [readerRole] reads, and
+// never waits for a caller.
 type exchange struct {
 	lane    *lane
 	carrier carrier
@@ -37,6 +37,8 @@ type exchange struct {
 	endUsable context.CancelFunc
 	// source is nil without a near cache.
 	source *nearSource
+	// answered is a buffer of the reader.
+	answered []answeredCall
 
 	mutex  sync.Mutex
 	lastID uint64
@@ -48,6 +50,7 @@ type exchange struct {
 	// pong is closed by the response to a ping.
 	pong chan struct{}
 
+	reader    readerRole
 	outbox    outbox
 	spare     []byte
 	isWriting bool
@@ -69,20 +72,24 @@ type answeredCall struct {
 	reply *pb.ExchangeReply
 }
 
-func startExchange(l *lane, carrier carrier, closeCarrier context.CancelFunc) *exchange {
+func startExchange(l *lane, carrier carrier, closed <-chan struct{}, closeCarrier context.CancelFunc) *exchange {
 	s := &exchange{lane: l, carrier: carrier, close: closeCarrier, unanswered: map[uint64]unansweredCall{}}
 	s.usable, s.endUsable = context.WithCancel(l.conn.usable)
-	if near := l.pool.near; near != nil {
+	s.reader = readerRole{isTaken: true, turn: make(chan struct{}, 1)}
+	if near := l.pool.near; near == nil {
+		s.reader.socket, _ = carrier.(*socketCarrier)
+	} else {
 		s.source = &nearSource{cache: near}
 		l.pool.spawn(func() { s.source.keepProven(s) })
 	}
-	l.pool.spawn(s.read)
+	l.pool.spawn(func() { s.readInBackground(closed) })
 	return s
 }
 
 // submit sends a call, whose result goes to the mailbox unless that is nil or the call is abandoned. It returns the
-// call's ID, or 0 if the stream cannot take it.
-func (s *exchange) submit(call *encodedCall, now, deadline time.Time, results mailbox) uint64 {
+// call's ID, or 0 if the stream cannot take it. With mayRead, it may wait for the result, for readingTime or half of the
+// time left.
+func (s *exchange) submit(ctx context.Context, call *encodedCall, now, deadline time.Time, results mailbox, mayRead bool) uint64 {
 	s.mutex.Lock()
 	if s.isRetired || len(s.unanswered) >= maxUnansweredCalls || s.unansweredBytes >= maxUnansweredBytes {
 		s.mutex.Unlock()
@@ -95,8 +102,13 @@ func (s *exchange) submit(call *encodedCall, now, deadline time.Time, results ma
 	if results != nil {
 		s.waiting++
 	}
-	s.outbox.add(id, call, deadline.Sub(now), s.lane.valueBytesMax)
+	timeout := deadline.Sub(now)
+	s.outbox.add(id, call, timeout, s.lane.valueBytesMax)
+	isReader := s.claimReader(id, mayRead)
 	s.flushAndUnlock()
+	if isReader {
+		s.readAsCaller(ctx, id, now.Add(min(readingTime, timeout/2)), results)
+	}
 	return id
 }
 
@@ -121,6 +133,7 @@ func (s *exchange) ping() <-chan struct{} {
 	s.mutex.Lock()
 	s.pong = pong
 	s.outbox.addEmpty()
+	s.claimReader(0, false)
 	s.flushAndUnlock()
 	return pong
 }
@@ -182,26 +195,19 @@ func (s *exchange) writeOnce() {
 	}
 }
 
-func (s *exchange) read() {
-	var answered []answeredCall
-	for {
-		message, err := s.carrier.receive()
-		if err != nil {
-			s.end(err)
-			return
-		}
-		answered = s.match(message, answered[:0])
-		s.source.apply(message, answered)
-		if message.Closing {
-			s.retire()
-		}
-		for _, call := range answered {
-			if call.results != nil {
-				call.results.put(s.resultOf(call, message, len(answered) > 1))
-			}
-		}
-		clear(answered)
+// deliver needs the reader's role.
+func (s *exchange) deliver(message *pb.ExchangeResponse) {
+	s.answered = s.match(message, s.answered[:0])
+	s.source.apply(message, s.answered)
+	if message.Closing {
+		s.retire()
 	}
+	for _, call := range s.answered {
+		if call.results != nil {
+			call.results.put(s.resultOf(call, message, len(s.answered) > 1))
+		}
+	}
+	clear(s.answered)
 }
 
 // match appends the calls that a message answers.

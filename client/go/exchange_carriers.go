@@ -12,6 +12,7 @@ import (
 	"net"
 	"net/http"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -98,6 +99,8 @@ func upgradeRequest(address string, config *Config) (*http.Request, error) {
 func (c *socketCarrier) send(frames []byte)                     { c.socket.Write(frames) }
 func (c *socketCarrier) receive() (*pb.ExchangeResponse, error) { return readFrame(c.reader) }
 func (c *socketCarrier) meter() *meter                          { return &c.heard }
+
+func (c *socketCarrier) setReadDeadline(t time.Time) { c.socket.SetReadDeadline(t) }
 
 // grpcCarrier is a call of the gRPC method.
 type grpcCarrier struct {

@@ -52,6 +52,8 @@ const (
 // errStreamDone means that the node has ended the stream, and had begun none of the unanswered calls.
 var errStreamDone = errors.New("the node ended the stream")
 
+var errFrameExceedsBuffer = errors.New("the frame exceeds the buffer")
+
 // encodedCall is a request in the form that any stream can carry. Callers encode it before they take a stream's lock.
 type encodedCall struct {
 	// field is the request's place in ExchangeCall, or 0 if it must be a unary call.
@@ -154,38 +156,59 @@ var largeBuffers sync.Pool
 
 // readFrame returns the next message. The frame with the trailers gives an error, which is errStreamDone for the status OK.
 func readFrame(reader *bufio.Reader) (*pb.ExchangeResponse, error) {
-	prefix, err := reader.Peek(prefixBytes)
+	if message, err := readBufferedFrame(reader); err != errFrameExceedsBuffer {
+		return message, err
+	}
+	size, _ := peekFrameSize(reader)
+	buffer, _ := largeBuffers.Get().(*[]byte)
+	if buffer == nil || cap(*buffer) < size {
+		buffer = new([]byte)
+		*buffer = make([]byte, size)
+	}
+	defer largeBuffers.Put(buffer)
+	frame := (*buffer)[:size]
+	if _, err := io.ReadFull(reader, frame); err != nil {
+		return nil, err
+	}
+	return decodeFrame(frame)
+}
+
+// readBufferedFrame is readFrame for a frame that fits into the reader's buffer. It consumes nothing if a read fails, so
+// another goroutine can continue after a timeout.
+func readBufferedFrame(reader *bufio.Reader) (*pb.ExchangeResponse, error) {
+	size, err := peekFrameSize(reader)
 	if err != nil {
 		return nil, err
+	}
+	if size > reader.Size() {
+		return nil, errFrameExceedsBuffer
+	}
+	frame, err := reader.Peek(size)
+	if err != nil {
+		return nil, err
+	}
+	defer reader.Discard(size)
+	return decodeFrame(frame)
+}
+
+// peekFrameSize includes the prefix.
+func peekFrameSize(reader *bufio.Reader) (int, error) {
+	prefix, err := reader.Peek(prefixBytes)
+	if err != nil {
+		return 0, err
 	}
 	flag, length := prefix[0], binary.BigEndian.Uint32(prefix[1:])
 	if flag != messageFlag && flag != trailersFlag || length > maxMessageBytes {
-		return nil, fmt.Errorf("invalid frame with the flag %#x and %d bytes", flag, length)
+		return 0, fmt.Errorf("invalid frame with the flag %#x and %d bytes", flag, length)
 	}
-	reader.Discard(prefixBytes)
-	var content []byte
-	if size := int(length); size <= reader.Size() {
-		content, err = reader.Peek(size)
-		defer reader.Discard(len(content))
-	} else {
-		buffer, _ := largeBuffers.Get().(*[]byte)
-		if buffer == nil || cap(*buffer) < size {
-			buffer = new([]byte)
-			*buffer = make([]byte, size)
-		}
-		defer largeBuffers.Put(buffer)
-		content = (*buffer)[:size]
-		_, err = io.ReadFull(reader, content)
+	return prefixBytes + int(length), nil
+}
+
+func decodeFrame(frame []byte) (*pb.ExchangeResponse, error) {
+	if frame[0] == trailersFlag {
+		return nil, trailersError(string(frame[prefixBytes:]))
 	}
-	if err != nil {
-		return nil, err
-	}
-	if flag == trailersFlag {
-		return nil, trailersError(string(content))
-	}
-	// Decoding copies the values, so the buffer can be reused.
-	message := &pb.ExchangeResponse{}
-	return message, proto.UnmarshalOptions{Merge: true}.Unmarshal(content, message)
+	return decodeResponse(frame[prefixBytes:])
 }
 
 func trailersError(trailers string) error {

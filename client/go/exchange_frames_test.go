@@ -7,10 +7,12 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
+	"strings"
 	"testing"
 	"time"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "holdfast/v1"
 )
@@ -70,6 +72,62 @@ func TestFramesSurviveAnySplitAndDamage(t *testing.T) {
 		// Damage may go unnoticed, but must not cause a panic or an endless loop.
 		wire[random.IntN(len(wire))] ^= 1 << random.IntN(8)
 		end(wire)
+	}
+}
+
+// fillRandomly sets about half of the fields of a message, so it also covers those that the protocol gains later.
+func fillRandomly(message protoreflect.Message, random *rand.Rand) {
+	descriptors := message.Descriptor().Fields()
+	for _, i := range random.Perm(descriptors.Len()) {
+		field := descriptors.Get(i)
+		if field.IsMap() || random.IntN(2) == 0 {
+			continue
+		}
+		if !field.IsList() {
+			message.Set(field, randomValue(field, message.NewField(field), random))
+			continue
+		}
+		for list := message.Mutable(field).List(); random.IntN(4) > 0; {
+			list.Append(randomValue(field, list.NewElement(), random))
+		}
+	}
+}
+
+func randomValue(field protoreflect.FieldDescriptor, empty protoreflect.Value, random *rand.Rand) protoreflect.Value {
+	number := random.Uint64() >> random.IntN(65)
+	text := strings.Repeat(string(rune('a'+number%26)), random.IntN(3)*70)
+	if field.Kind() == protoreflect.MessageKind {
+		fillRandomly(empty.Message(), random)
+		return empty
+	}
+	return protoreflect.ValueOf(map[protoreflect.Kind]any{
+		protoreflect.BoolKind: true, protoreflect.EnumKind: protoreflect.EnumNumber(number % 8),
+		protoreflect.Int32Kind: int32(number), protoreflect.Uint32Kind: uint32(number),
+		protoreflect.Int64Kind: -int64(number), protoreflect.Uint64Kind: number,
+		protoreflect.StringKind: text, protoreflect.BytesKind: append([]byte{}, text...),
+	}[field.Kind()])
+}
+
+func TestDecoderAgreesWithProtobuf(t *testing.T) {
+	for seed := range uint64(2000) {
+		random, want := rand.New(rand.NewPCG(seed, 0)), &pb.ExchangeResponse{}
+		fillRandomly(want.ProtoReflect(), random)
+		want.ProtoReflect().SetUnknown(appendNumber(nil, 100, seed))
+		wire, _ := proto.Marshal(want)
+		got, err := decodeResponse(wire)
+		for range 3 {
+			wire[random.IntN(len(wire))] = byte(random.Uint32())
+			decodeResponse(wire)
+		}
+		clear(wire)
+		for _, reply := range got.Replies {
+			for _, result := range reply.GetBatchGet().GetResults() {
+				_ = append(result.GetAnswer().GetValue(), "must not reach the next value"...)
+			}
+		}
+		if err != nil || !proto.Equal(got, want) {
+			t.Fatalf("seed %d: got %v and %v, want %v", seed, err, got, want)
+		}
 	}
 }
 

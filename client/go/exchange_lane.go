@@ -105,7 +105,7 @@ func (l *lane) open(openCarrier func(context.Context, *connection, *Config) (car
 	if pong, err := carrier.receive(); err != nil || pong.Version < 1 || pong.Closing || !keep() {
 		return nil
 	}
-	return startExchange(l, carrier, closeCarrier)
+	return startExchange(l, carrier, ctx.Done(), closeCarrier)
 }
 
 // probe fails the connection if the stream is silent. Behind a load balancer, the health check may reach another node.

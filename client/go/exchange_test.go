@@ -40,10 +40,9 @@ func awaitNear(t *testing.T, client *holdfast.Client, key, value string) {
 	})
 }
 
-// throughProxy returns a client with a near cache and a stored key. Its proxy passes each request for an upgrade to the
-// function, and the other connections to a node.
-func throughProxy(t *testing.T, upgrade func(net.Conn)) (*holdfast.Client, string) {
-	t.Parallel()
+// newProxy returns the endpoint of a proxy that passes each request for an upgrade to the function, and the other
+// connections to a node.
+func newProxy(t *testing.T, upgrade func(net.Conn)) []string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
 	t.Cleanup(func() { listener.Close() })
@@ -64,7 +63,13 @@ func throughProxy(t *testing.T, upgrade func(net.Conn)) (*holdfast.Client, strin
 			go serve(client)
 		}
 	}()
-	client := connect(t, holdfast.Config{Endpoints: []string{listener.Addr().String()}, NearCache: &holdfast.NearCache{}})
+	return []string{listener.Addr().String()}
+}
+
+// throughProxy returns a client with a near cache, and a stored key.
+func throughProxy(t *testing.T, upgrade func(net.Conn)) (*holdfast.Client, string) {
+	t.Parallel()
+	client := connect(t, holdfast.Config{Endpoints: newProxy(t, upgrade), NearCache: &holdfast.NearCache{}})
 	set(t, client, t.Name(), "v")
 	return client, t.Name()
 }
@@ -198,7 +203,7 @@ func TestManyCallersGetTheirOwnReplies(t *testing.T) {
 	ctx, client, key := begin(t)
 	set(t, client, key, "v")
 	awaitCarrier(t, client, key, "socket")
-	// This miss lasts for the whole test.
+	// This miss lasts until it is cancelled, or the node stops waiting.
 	waiting, cancel := context.WithCancel(ctx)
 	missed := make(chan error)
 	go func() { missed <- second(client.Get(waiting, "origin/endless-callers")) }()
@@ -227,7 +232,9 @@ func TestManyCallersGetTheirOwnReplies(t *testing.T) {
 	}
 	callers.Wait()
 	cancel()
-	fails(t, <-missed, context.Canceled)
+	if err := <-missed; !errors.Is(err, holdfast.ErrUpstream) {
+		fails(t, err, context.Canceled)
+	}
 }
 
 func TestInvalidCallsSpareTheirStream(t *testing.T) {
@@ -272,4 +279,53 @@ func TestOptionsOfGRPCStillApply(t *testing.T) {
 	fails(t, second(client.Get(cancelled, key)), context.Canceled)
 	check(t, client.Close())
 	fails(t, second(client.Get(ctx, key)), holdfast.ErrClosed)
+}
+
+// A lone caller reads the socket by itself, and must leave it in a state from which another can continue.
+func TestReplyIsReadOnAfterItsCallerLeaves(t *testing.T) {
+	t.Parallel()
+	begun, left := make(chan struct{}), make(chan struct{})
+	client := connect(t, holdfast.Config{Endpoints: newProxy(t, fakeNode(1, func(client net.Conn, call *pb.ExchangeCall) bool {
+		answer := &pb.ExchangeReply_Answer{Answer: &pb.Answer{Value: call.GetGet().GetKey()}}
+		content, _ := proto.Marshal(&pb.ExchangeResponse{Replies: []*pb.ExchangeReply{{Id: call.Id, Reply: answer}}})
+		frame := append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(content))), content...)
+		client.Write(frame[:8])
+		if string(answer.Answer.Value) == "halved" {
+			begun <- struct{}{}
+			<-left
+		}
+		client.Write(frame[8:])
+		return true
+	}))})
+	isEchoed := func() bool {
+		entry, _ := client.Get(t.Context(), t.Name())
+		return string(entry.Value) == t.Name()
+	}
+	until(t, "the stream is open", isEchoed)
+	ctx, cancel := context.WithCancel(t.Context())
+	go func() {
+		<-begun
+		cancel()
+	}()
+	fails(t, second(client.Get(ctx, "halved")), context.Canceled)
+	close(left)
+	equal(t, isEchoed(), true)
+}
+
+func TestIdleClientNoticesTheEndOfItsStream(t *testing.T) {
+	t.Parallel()
+	var isClosed atomic.Bool
+	client := connect(t, holdfast.Config{Endpoints: newProxy(t, fakeNode(1, func(client net.Conn, call *pb.ExchangeCall) bool {
+		answer := &pb.ExchangeReply_Answer{Answer: &pb.Answer{Value: []byte("last")}}
+		sendMessage(client, &pb.ExchangeResponse{Replies: []*pb.ExchangeReply{{Id: call.Id, Reply: answer}}})
+		sendMessage(client, &pb.ExchangeResponse{Closing: true})
+		io.Copy(io.Discard, client)
+		isClosed.Store(true)
+		return false
+	}))})
+	until(t, "the stream has answered", func() bool {
+		entry, _ := client.Get(t.Context(), t.Name())
+		return string(entry.Value) == "last"
+	})
+	until(t, "the client has closed the stream", isClosed.Load)
 }

@@ -20,29 +20,26 @@ func (c *caller) read(halfway time.Time) (Result, <-chan Result) {
 		return Result{Err: failure}, nil
 	}
 	isOutage, isProbe := reads.begin()
-	var get runningGet
-	if !isProbe {
-		get = startLoadRead(c.ctx, client, key)
+	if isOutage {
+		return c.readInOutage(isProbe, halfway)
 	}
 	// Most reads end here, and need no context or goroutine of their own.
-	if !isOutage && get.call.await(c.ctx, earliest(get.start.Add(reconnectWait), halfway)) {
+	get := startLoadRead(c.ctx, client, key)
+	if get.call.await(c.ctx, earliest(get.start.Add(reconnectWait), halfway)) {
 		return record(get, get.result(c.ctx)), nil
 	}
-	return c.continueRead(get, isOutage, isProbe, halfway)
-}
-
-// continueRead waits for a slow read, or starts the probe of an outage.
-func (c *caller) continueRead(get runningGet, isOutage, isProbe bool, halfway time.Time) (Result, <-chan Result) {
-	client, key, start := c.client, c.key, get.start
-	if isProbe {
-		start = time.Now()
-	}
-	var ctx context.Context
-	ctx, c.stopRead = context.WithDeadline(c.ctx, start.Add(client.pool.config.Timeout))
-	if !isOutage && halfway.IsZero() {
+	ctx := c.readContext(get.start)
+	if halfway.IsZero() {
 		return finishRead(ctx, get), nil
 	}
 	results := make(chan Result, 1)
+	go func(get runningGet) { results <- finishRead(ctx, get) }(get)
+	return awaitRead(ctx, results, halfway)
+}
+
+func (c *caller) readInOutage(isProbe bool, halfway time.Time) (Result, <-chan Result) {
+	client, key, start := c.client, c.key, time.Now()
+	ctx, results := c.readContext(start), make(chan Result, 1)
 	if isProbe {
 		client.tasks.spawn(func() {
 			defer client.loads.reads.endProbe()
@@ -52,17 +49,22 @@ func (c *caller) continueRead(get runningGet, isOutage, isProbe bool, halfway ti
 			results <- finishRead(probing, startLoadRead(probing, client, key))
 		})
 	} else {
-		go func() { results <- finishRead(ctx, get) }()
+		go func() { results <- finishRead(ctx, startLoadRead(ctx, client, key)) }()
 	}
-	var waited <-chan time.Time
-	if isOutage {
-		waited = time.After(briefWait)
-	}
+	return awaitRead(ctx, results, earliest(start.Add(briefWait), halfway))
+}
+
+// readContext returns the context of a read that may continue in the background.
+func (c *caller) readContext(start time.Time) (ctx context.Context) {
+	ctx, c.stopRead = context.WithDeadline(c.ctx, start.Add(c.client.pool.config.Timeout))
+	return ctx
+}
+
+func awaitRead(ctx context.Context, results <-chan Result, limit time.Time) (Result, <-chan Result) {
 	select {
 	case result := <-results:
 		return result, nil
-	case <-waited:
-	case <-at(halfway):
+	case <-at(limit):
 	case <-ctx.Done():
 	}
 	return Result{Err: errNoResponse}, results

@@ -103,22 +103,19 @@ func (n *nearCache) get(key string, session *session, result *Result) bool {
 
 // serve sets a result that shares no memory with the entry, and whose times are those of the present.
 func (e *nearEntry) serve(elapsed, staleness time.Duration, result *Result) {
-	// One allocation holds the messages and their optional fields.
 	own := new(struct {
-		answer      pb.Answer
-		replica     pb.Replica
-		ttl         int64
-		expiry, lag uint64
+		answer  answerSpace
+		replica replicaSpace
 	})
 	answer, stored, passed := &own.answer, e.answer, elapsed.Milliseconds()
 	answer.Value, answer.ContentType, answer.Upstream = bytes.Clone(stored.Value), stored.ContentType, stored.Upstream
 	answer.State, answer.Version, answer.Stored = stored.State, stored.Version, stored.Stored
 	answer.AgeMs = stored.AgeMs + uint64(passed)
 	if stored.TtlMs != nil {
-		own.ttl, answer.TtlMs = *stored.TtlMs-passed, &own.ttl
+		answer.ttl, answer.TtlMs = *stored.TtlMs-passed, &answer.ttl
 	}
 	if stored.ExpiresInMs != nil {
-		own.expiry, answer.ExpiresInMs = *stored.ExpiresInMs-min(*stored.ExpiresInMs, uint64(passed)), &own.expiry
+		answer.expiry, answer.ExpiresInMs = *stored.ExpiresInMs-min(*stored.ExpiresInMs, uint64(passed)), &answer.expiry
 	}
 	if stored.LastError != nil {
 		answer.LastError = proto.Clone(stored.LastError).(*pb.LastError)
@@ -126,9 +123,9 @@ func (e *nearEntry) serve(elapsed, staleness time.Duration, result *Result) {
 	replica := &own.replica
 	replica.NodeId, replica.Region = e.replica.GetNodeId(), e.replica.GetRegion()
 	replica.Role, replica.Revision = e.replica.GetRole(), e.replica.GetRevision()
-	own.lag, replica.ReplicaLagMs = uint64(staleness.Milliseconds())+1, &own.lag
+	replica.lag, replica.ReplicaLagMs = uint64(staleness.Milliseconds())+1, &replica.lag
 
-	result.set(answer, replica, e.token, 0)
+	result.set(&answer.Answer, &replica.Replica, e.token, 0)
 	result.IsNear, result.VerifiedWithin = true, staleness
 }
 

@@ -143,7 +143,7 @@ func sendSyncs(stream *exchange, keys [][]byte) {
 		}
 		call := encodeCall(&pb.SyncRequest{ReadKeys: keys[:count]}, false, nil)
 		now := time.Now()
-		stream.submit(&call, now, now.Add(overdueTime), nil)
+		stream.submit(stream.usable, &call, now, now.Add(overdueTime), nil, false)
 		keys = keys[count:]
 	}
 }

@@ -114,6 +114,7 @@ type Result struct {
 }
 
 // BatchGet reads up to 1,000 keys, and returns a result for each, in order. The results are not a snapshot.
+// Their values may be parts of one allocation, so copy a value that you keep for long.
 func (c *Client) BatchGet(ctx context.Context, keys []string, options ...ReadOption) ([]Result, error) {
 	get := c.readRequest(options)
 	shared := &pb.GetRequest{Consistency: get.Consistency, Token: get.Token, MaxStaleness: get.MaxStaleness, OnBehind: get.OnBehind}
@@ -233,9 +234,9 @@ func copyReplica(r *pb.Replica) *pb.Replica {
 	if r == nil {
 		return nil
 	}
-	own := &pb.Replica{NodeId: r.NodeId, Region: r.Region, Role: r.Role, Revision: r.Revision, Stale: r.Stale}
+	own := &replicaSpace{Replica: pb.Replica{NodeId: r.NodeId, Region: r.Region, Role: r.Role, Revision: r.Revision, Stale: r.Stale}}
 	if r.ReplicaLagMs != nil {
-		own.ReplicaLagMs = proto.Uint64(*r.ReplicaLagMs)
+		own.lag, own.ReplicaLagMs = *r.ReplicaLagMs, &own.lag
 	}
-	return own
+	return &own.Replica
 }
