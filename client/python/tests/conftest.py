@@ -75,6 +75,12 @@ def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def patient_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps a slow machine from making an upgrade look refused."""
+    monkeypatch.setattr("holdfast.exchange.wire.HANDSHAKE_SECONDS", PATIENCE)
+
+
+@pytest.fixture
 def key() -> str:
     """One that no other test has."""
     return f"test/{uuid.uuid4()}"

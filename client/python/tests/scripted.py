@@ -56,7 +56,7 @@ class Node(grpc.GenericRpcHandler):
         self._server.stop(None)
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
-        if details.method.startswith("/grpc.health."):
+        if details.method.startswith("/grpc.health.") or details.method.endswith("/Exchange"):
             return None
         name = details.method.rpartition("/")[2]
         request: Mapping[str, Callable[[bytes], Any]] = {**vars(v1), **vars(txn_pb2)}[f"{name}Request"]

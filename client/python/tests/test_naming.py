@@ -24,6 +24,17 @@ def test_the_same_call_has_the_same_key_however_it_is_written() -> None:
     assert key(7, b=1, a=2) == key(7, a=2, b=1)
 
 
+def test_plain_signatures_get_the_same_keys_and_errors() -> None:
+    def seats(user: Any, lang: str = "de", year: int = 1) -> None: ...
+
+    naming = Naming(seats, "{user}/{lang}/{year}", ())
+    assert naming.key((7,), {"year": 2}) == naming.key((), {"year": 2, "user": 7}) == b"7/de/2"
+    assert key('é"\n', True) == 'test_naming.plan("é\\"\\n",true,[],{})'
+    for args, kwargs in [((), {}), ((1, 2, 3, 4), {}), ((1,), {"user": 1}), ((1,), {"other": 1})]:
+        with pytest.raises(TypeError):
+            naming.key(args, kwargs)
+
+
 def test_different_calls_have_different_keys() -> None:
     calls = [(1,), ("1",), (1.5,), (True,), (None,), ("a,b",), ("a", "b"), (["a", "b"],), ("a", "de", "b"), ({"a": 1},)]
     assert len({key(*call) for call in calls}) == len(calls)

@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import hashlib
+import socket
+import ssl
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trustme
-from cluster import Cluster
+from cluster import PATIENCE, Cluster
+from gateway import warm_up
 
 import holdfast
+from holdfast.exchange.wire import Wire
+from holdfast.security import Wiring
 
 TOKEN = "of-the-tests"
+
+pytestmark = pytest.mark.usefixtures("patient_handshakes")
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +63,40 @@ def test_a_client_is_known_by_its_token(secured: Cluster, tls: holdfast.Tls, key
         assert denied.value.applied is holdfast.Applied.NO
     with holdfast.Client(secured.endpoints, tls=tls) as nobody, pytest.raises(holdfast.Unauthenticated):
         nobody.get(key)
+
+
+def test_upgraded_connection_has_the_clients_grants(
+    connect: Any, secured: Cluster, tls: holdfast.Tls, key: str, monkeypatch: pytest.MonkeyPatch, whole_attempts: None
+) -> None:
+    monkeypatch.setattr("holdfast.exchange.pool.Pool._connect_grpc", lambda *_: None)
+    value = b"x" * 100_000
+    with connect(secured.endpoints[0], token=TOKEN, tls=tls, timeout=PATIENCE, follow_leader=False) as client:
+        unary = warm_up(client)
+        client.set(key, value)
+        assert client.get(key).value == value
+        with pytest.raises(holdfast.PermissionDenied) as denied:
+            client.set("another", "1")
+    assert (denied.value.applied, unary) == (holdfast.Applied.NO, [])
+
+
+@pytest.mark.parametrize("distrust", ["authority", "name"])
+def test_upgrade_verifies_the_node(secured: Cluster, tls: holdfast.Tls, distrust: str) -> None:
+    tls = replace(tls, **({"ca": trustme.CA().cert_pem.bytes()} if distrust == "authority" else {"server_name": "a"}))
+    with pytest.raises(ssl.SSLCertVerificationError):
+        Wire.open(Wiring(tls, TOKEN, PATIENCE), secured.endpoints[0], tls.context())
+
+
+def test_upgrade_presents_a_certificate_from_memory(authority: trustme.CA, tls: holdfast.Tls) -> None:
+    own, server = authority.issue_cert("client.test"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.verify_mode = ssl.CERT_REQUIRED
+    authority.configure_trust(server)
+    authority.issue_cert("node.test").configure_cert(server)
+    context = replace(tls, certificate=own.cert_chain_pems[0].bytes(), key=own.private_key_pem.bytes()).context()
+    near, far = socket.socketpair()
+    with ThreadPoolExecutor(1) as pool:
+        accepted = pool.submit(server.wrap_socket, far, server_side=True)
+        with context.wrap_socket(near, server_hostname="node.test"), accepted.result() as peer:
+            assert peer.getpeercert()["subjectAltName"] == (("DNS", "client.test"),)
 
 
 def test_token_read_from_a_file_may_end_in_a_newline(secured: Cluster, tls: holdfast.Tls, key: str) -> None:

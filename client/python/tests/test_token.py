@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from holdfast import InvalidToken, Token
+from holdfast.session import Session
 
 GOLDEN = bytes.fromhex((Path(__file__).parents[3] / "tests/golden/client/token.1").read_text())
 
@@ -38,6 +39,17 @@ def test_merging_never_forgets() -> None:
     later = Token(2, {0: 1})
     assert one.merge(later) == later.merge(one) == later
     assert Token().merge(one) == one and not Token()
+
+
+def test_session_sends_its_merged_token_without_watch_only_hints() -> None:
+    session = Session()
+    assert session.for_read() == b""
+    for token in ("0101 0705 801864", "0101 0007 801664", "0101 0003 0706", "0100 0009"):
+        session.see_encoded(bytes.fromhex(token))
+    assert session.for_read() == bytes.fromhex("0101 0007 0706 801664")
+    assert session.token.encode() == bytes.fromhex("0101 0007 0706 801664 801864")
+    session.forget_epoch(1)
+    assert session.for_read() == b""
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,17 @@ def seconds(command: Command, field: str) -> float | None:
     return command[field] / 1000 if field in command else None
 
 
+class Clients(dict[str, Any]):
+    """Creates each client on first use. Its name decides on its near cache."""
+
+    def __init__(self, connect: Callable[..., object]) -> None:
+        self._connect = connect
+
+    def __missing__(self, name: str) -> Any:
+        near_cache = holdfast.NearCache(max_bytes=65536) if name.startswith("near-small") else name.startswith("near")
+        return self.setdefault(name, self._connect(ENDPOINTS, near_cache=near_cache))
+
+
 def start(client: holdfast.Client | holdfast.aio.Client, call: Command, loader: Callable[[], object]) -> Any:
     options: dict[str, Any] = {name: seconds(call, field) for field, name in OPTIONS.items()}
     options["foreground"] = call.get("foreground")
@@ -96,10 +107,36 @@ def report(call: Command, result: holdfast.Entry[bytes | None] | bytes | BaseExc
         emit("result", call, error=ERRORS.get(type(result), repr(result)), cause=cause)
         return {"error": True}
     entry = result if isinstance(result, holdfast.Entry) else holdfast.Entry(result, holdfast.State.FRESH)
-    state = "not_found" if entry.state is holdfast.State.NEGATIVE else entry.state.name.lower()
-    value = entry.value or b""
-    emit("result", call, state=state, value=value[:100].decode(), size=len(value))
-    return {"value": value}
+    emit("result", call, **described(entry))
+    return {"value": entry.value or b""}
+
+
+def described(result: holdfast.Entry[bytes | None] | holdfast.Answer[bytes] | Exception) -> Command:
+    if isinstance(result, Exception):
+        return {"error": ERRORS.get(type(result), repr(result))}
+    value, verified = result.value or b"", result.verified_within
+    return {
+        "state": "not_found" if result.state is holdfast.State.NEGATIVE else result.state.name.lower(),
+        "value": value[:100].decode(),
+        "size": len(value),
+        "near": result.is_near,
+        "verified_ms": None if verified is None else verified.total_seconds() * 1000,
+    }
+
+
+async def read(client: Any, command: Command) -> None:
+    """Runs `get` or `batch`."""
+    try:
+        result = client.get(command["key"]) if command["op"] == "get" else client.batch_get(command["keys"])
+        if KIND == "asyncio":
+            result = await result
+    except holdfast.Error as error:
+        emit("result", command, **described(error))
+        return
+    if isinstance(result, holdfast.Batch):
+        emit("result", command, results=[described(answer) for answer in result.results])
+    else:
+        emit("result", command, **described(result.answer))
 
 
 async def compare(client: holdfast.Client | holdfast.aio.Client, command: Command) -> None:
@@ -116,7 +153,7 @@ async def compare(client: holdfast.Client | holdfast.aio.Client, command: Comman
 
 
 def run_threads() -> None:
-    clients: dict[str, holdfast.Client] = defaultdict(functools.partial(holdfast.Client, ENDPOINTS, wait_at_exit=False))
+    clients = Clients(functools.partial(holdfast.Client, wait_at_exit=False))
     finishes: dict[int, queue.SimpleQueue[Command]] = {}
 
     def run(client: holdfast.Client, call: Command) -> Command:
@@ -137,6 +174,8 @@ def run_threads() -> None:
             threading.Thread(target=run, args=(clients[command["client"]], command)).start()
         elif command["op"] == "finish":
             finishes[command["id"]].put(command)
+        elif command["op"] in ("get", "batch"):
+            threading.Thread(target=asyncio.run, args=(read(clients[command["client"]], command),)).start()
         elif command["op"] == "write":
             with contextlib.suppress(holdfast.Error):
                 write(clients[command["client"]], command)
@@ -148,7 +187,8 @@ def run_threads() -> None:
 
 
 async def run_asyncio() -> None:
-    clients: dict[str, holdfast.aio.Client] = defaultdict(functools.partial(holdfast.aio.Client, ENDPOINTS))
+    clients = Clients(holdfast.aio.Client)
+    reads: set[asyncio.Task[None]] = set()
     finishes: dict[int, asyncio.Queue[Command]] = defaultdict(asyncio.Queue)
     tasks: dict[int, asyncio.Task[Command]] = {}
 
@@ -174,6 +214,10 @@ async def run_asyncio() -> None:
             tasks[command["id"]] = asyncio.create_task(run(clients[command["client"]], command))
         elif command["op"] == "finish":
             finishes[command["id"]].put_nowait(command)
+        elif command["op"] in ("get", "batch"):
+            task = asyncio.create_task(read(clients[command["client"]], command))
+            reads.add(task)
+            task.add_done_callback(reads.discard)
         elif command["op"] == "cancel":
             tasks[command["id"]].cancel()
         elif command["op"] == "write":

@@ -11,6 +11,7 @@
 
 from . import aio
 from .answer import Answer, Bounded, Consistency, Done, Found, LastError, Replica, Role, State, Stored
+from .batch import Batch
 from .client import Cached, Client, Lease, Scan, Watch
 from .discovery import Member
 from .error import (
@@ -40,7 +41,8 @@ from .error import (
 )
 from .lease import Leased, Maker
 from .loading.result import Entry, Loaded, NotFound
-from .read import AtomicRead, Batch
+from .near.options import NearCache
+from .read import AtomicRead
 from .refresh import Refreshed
 from .scan import Page, Scanned, StoredEntry
 from .security import Tls
@@ -88,6 +90,7 @@ __all__ = [
     "Maker",
     "Member",
     "Membership",
+    "NearCache",
     "NotBuilt",
     "NotFound",
     "NotInteger",

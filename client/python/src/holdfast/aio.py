@@ -15,6 +15,7 @@ from .loading.result import Loaded, NotFound
 from .loop import Loop
 from .members import Members
 from .naming import Key, Tags
+from .near.options import NearCache
 from .refresh import Refreshes
 from .scan import Scan, Scans
 from .security import Tls
@@ -49,6 +50,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
         region: str | None = None,
         zone: str | None = None,
         wait_at_exit: bool = True,
+        near_cache: bool | NearCache = False,
     ) -> None:
         """As `holdfast.Client`."""
         super().__init__(
@@ -63,6 +65,7 @@ class Client(Loads, Members, Refreshes, Scans, Transactions, Watches):
                 follow_leader=follow_leader,
                 locality=locality(discover, region, zone),
                 wait_at_exit=wait_at_exit,
+                near_cache=near_cache,
             )
         )
 

@@ -27,7 +27,7 @@ class Alarms:
         self._due[work] = Timer(delay)
         if not self._is_running:
             self._is_running = True
-            if not ((self._start and self._start(self._run)) or _start(self._run)):
+            if not ((self._start and self._start(self._run)) or start_daemon(self._run)):
                 self._is_running = False
         return lambda: self._due.pop(work, None)
 
@@ -37,7 +37,7 @@ class Alarms:
             time.sleep(_TICK_SECONDS)
             for work, timer in self._due.copy().items():
                 if not timer.left() and self._due.pop(work, None) is timer:
-                    _start(lambda work: finished(work()), work)
+                    start_daemon(lambda work: finished(work()), work)
 
     def _stays(self) -> bool:
         # In this order, a concurrent alarm is seen by this thread or starts another.
@@ -50,15 +50,15 @@ class Alarms:
 
 def can_start_threads() -> bool:
     """Returns False once an exiting interpreter refuses new threads, as Python 3.12 does."""
-    return threading.main_thread().is_alive() or _start(lambda: None)
+    return threading.main_thread().is_alive() or start_daemon(lambda: None)
 
 
-def _start(target: Callable[..., object], *args: object) -> bool:
+def start_daemon(target: Callable[..., object], *args: object) -> bool:
     """Returns False if the interpreter can start no thread, as when it exits."""
     if sys.is_finalizing():
         return False
     try:
-        threading.Thread(target=target, args=args, name="holdfast failover", daemon=True).start()
+        threading.Thread(target=target, args=args, name="holdfast daemon", daemon=True).start()
     except RuntimeError:
         return False
     return True

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+import functools
+import math
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from typing import Generic, TypeVar
+from typing import Any, Generic, Optional, TypeVar
 
+from .lazy import lazy_fields
 from .times import Seconds, instant, milliseconds, span
 from .token import Token
 from .v1 import cache_pb2 as v1
 
 T = TypeVar("T")
+#: What the lazy fields of a read's result come from: the response or near entry, the encoded token, the seconds since
+#: the request was sent, and for a near entry the age of its proof.
+Reading = tuple[Any, bytes, float, Optional[float]]
 
 
 class Consistency(enum.Enum):
@@ -104,6 +110,11 @@ class Answer(Generic[T]):
     #: The last fetch failed, or nobody asks the upstream and why; also without a value.
     last_error: LastError | None
     content_type: str | None
+    #: The answer reflects every write that was acknowledged more than this long before the call returned. None if
+    #: nothing proves that, and for calls other than `get` and `batch_get`.
+    verified_within: timedelta | None = field(default=None, compare=False)
+    #: Whether the near cache served it.
+    is_near: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True)
@@ -129,7 +140,7 @@ class Found:
     replica: Replica
     token: Token
 
-    @property
+    @functools.cached_property
     def value(self) -> bytes | None:
         """None on a miss."""
         return self.answer.value
@@ -137,6 +148,14 @@ class Found:
     @property
     def state(self) -> State:
         return self.answer.state
+
+    @property
+    def verified_within(self) -> timedelta | None:
+        return self.answer.verified_within
+
+    @property
+    def is_near(self) -> bool:
+        return self.answer.is_near
 
 
 @dataclass(frozen=True)
@@ -160,25 +179,43 @@ class Done:
 
 
 _STATES = {v1.State.Value(f"STATE_{state.name}"): state for state in State if state is not State.UNKNOWN}
+_CURRENT = (v1.STATE_FRESH, v1.STATE_NEGATIVE)
 _ROLES = {v1.Role.Value(f"ROLE_{role.name}"): role for role in Role if role is not Role.UNKNOWN}
 _FAILURES = {number: name[len("FAILURE_CLASS_") :] for name, number in v1.FailureClass.items()}
 
 
-def answer_of(wire: v1.Answer) -> Answer[bytes]:
-    return Answer(
-        value=wire.value if wire.HasField("value") else None,
-        state=_STATES.get(wire.state, State.UNKNOWN),
-        version=wire.version,
-        age=milliseconds(wire.age_ms),
-        ttl=milliseconds(wire.ttl_ms) if wire.HasField("ttl_ms") else None,
-        expires_in=milliseconds(wire.expires_in_ms) if wire.HasField("expires_in_ms") else None,
-        refresh_due=wire.refresh_due,
-        refreshing=wire.refreshing,
-        stored=wire.stored,
-        upstream=wire.upstream or None,
-        last_error=last_error_of(wire.last_error) if wire.HasField("last_error") else None,
-        content_type=wire.content_type or None,
-    )
+def found_of(response: Any, elapsed: float) -> Found:
+    """`elapsed` is the seconds since the request was sent."""
+    wire = response.answer
+    found = object.__new__(Found)
+    fields = found.__dict__
+    fields["value"] = wire.value or (b"" if wire.HasField("value") else None)
+    fields["_reading"] = (response, response.token, elapsed, None)
+    return found
+
+
+def is_current(found: Any) -> bool:
+    """Returns whether the result of `found_of` is a value or a "not found" that needs no refresh."""
+    wire = found._reading[0].answer
+    return wire.state in _CURRENT and not wire.refresh_due
+
+
+def answer_of(wire: v1.Answer, reading: Reading | None = None) -> Answer[bytes]:
+    answer = object.__new__(Answer)
+    fields = answer.__dict__
+    fields["value"] = wire.value or (b"" if wire.HasField("value") else None)
+    fields["_wire"] = wire
+    fields["_reading"] = reading
+    return answer
+
+
+def answer_in(found: Any) -> Answer[bytes]:
+    """Returns the answer of a lazily built `Found`."""
+    answer = object.__new__(Answer)
+    fields = answer.__dict__
+    fields["value"] = found.value
+    fields["_reading"] = found._reading
+    return answer
 
 
 def replica_of(wire: v1.Replica) -> Replica:
@@ -204,3 +241,52 @@ def last_error_of(wire: v1.LastError) -> LastError:
         count=wire.count,
         next_attempt=instant(wire.next_attempt) if wire.HasField("next_attempt") else None,
     )
+
+
+def _is_near(result: Any) -> bool:
+    return result._reading is not None and result._reading[3] is not None
+
+
+def _held_ms(answer: Any) -> int:
+    """Returns how long the near cache has had the answer."""
+    return math.ceil(answer._reading[2] * 1000) if _is_near(answer) else 0
+
+
+def _time_left(answer: Any, name: str) -> timedelta | None:
+    wire = answer._wire
+    return milliseconds(getattr(wire, name) - _held_ms(answer)) if wire.HasField(name) else None
+
+
+def _verified_within(result: Any) -> timedelta | None:
+    if result._reading is None:
+        return None
+    response, _, elapsed, proof_age = result._reading
+    if proof_age is not None:
+        return timedelta(seconds=proof_age)
+    lag = replica_of(response.replica).lag
+    return None if lag is None else lag + timedelta(seconds=elapsed)
+
+
+def _replica(found: Any) -> Replica:
+    replica = replica_of(found._reading[0].replica)
+    return replace(replica, lag=_verified_within(found), stale=False) if _is_near(found) else replica
+
+
+lazy_fields(
+    Answer,
+    _wire=lambda answer: answer._reading[0].answer,
+    state=lambda answer: _STATES.get(answer._wire.state, State.UNKNOWN),
+    version=lambda answer: answer._wire.version,
+    age=lambda answer: milliseconds(answer._wire.age_ms + _held_ms(answer)),
+    ttl=lambda answer: _time_left(answer, "ttl_ms"),
+    expires_in=lambda answer: _time_left(answer, "expires_in_ms"),
+    refresh_due=lambda answer: answer._wire.refresh_due,
+    refreshing=lambda answer: answer._wire.refreshing,
+    stored=lambda answer: answer._wire.stored,
+    upstream=lambda answer: answer._wire.upstream or None,
+    last_error=lambda answer: last_error_of(answer._wire.last_error) if answer._wire.HasField("last_error") else None,
+    content_type=lambda answer: answer._wire.content_type or None,
+    verified_within=_verified_within,
+    is_near=_is_near,
+)
+lazy_fields(Found, answer=answer_in, replica=_replica, token=lambda found: Token.decode(found._reading[1]))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Callable
+from typing import TYPE_CHECKING, Callable
 
 from .channels import Connection
 from .deadline import Timer
 from .route import Node
+
+if TYPE_CHECKING:
+    from .exchange.sent import Sent
 
 #: The seconds between two checks of an attempt without a response. Longer than an election.
 _CHECK_INTERVAL = 1.0
@@ -24,11 +27,18 @@ class Attempt:
         #: Whether the node answered the latest probe on this connection.
         self.is_responsive = False
         self.is_cancelled = False
+        #: The request, while it is in flight on an Exchange stream instead of `connection`.
+        self.sent: Sent | None = None
         self._cancel: Callable[[], object] | None = None
 
     @property
     def age(self) -> float:
         return self.timer.total - self.timer.left()
+
+    def use(self, sent: Sent | None) -> None:
+        self.sent = sent
+        self.has_begun = sent.line.is_receiving if sent else lambda: False
+        self._cancel = sent.wake if sent else None
 
     def on_cancel(self, cancel: Callable[[], object]) -> None:
         """Registers the function that ends the request. It may be called from another thread."""
@@ -38,5 +48,5 @@ class Attempt:
 
     def cancel(self) -> None:
         self.is_cancelled = True
-        if self._cancel:
-            self._cancel()
+        if cancel := self._cancel:
+            cancel()

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Callable, Generic, TypeVar, cast, overload
 
-from .answer import Answer, Done, State, Stored
+from .answer import Answer, Done, Found, State, Stored
 from .arguments import Arguments
 from .job import FunctionJob, FunctionState
 from .load import Loads
 from .loading.caller import Load
+from .loading.first_read import read_key
 from .loading.result import Entry
 from .loading.terms import Terms
 from .naming import Key, Naming, Tags
@@ -85,12 +85,15 @@ class Cached(Generic[P, R]):
         self.fn = function
 
     async def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._decode(await self._load(args, kwargs).run())
+        key = self._naming.key(self._bound + args, kwargs)
+        read = await read_key(self._client, key, None)
+        return self._decode(read if isinstance(read, Found) else await self._load(args, kwargs, key).run(read))
 
     async def load(self, *args: P.args, **kwargs: P.kwargs) -> Entry[R]:
         """Like a call, but also returns the result's state and age."""
-        entry = await self._load(args, kwargs).run()
-        return Entry(self._decode(entry), entry.state, entry.age)
+        load = self._load(args, kwargs)
+        entry = await load.run(await read_key(self._client, load.key, None))
+        return Entry(self._decode(entry), entry.state, entry.age, entry.verified_within, entry.is_near)
 
     # On the class, this may also be a class method or a static method, so the arguments stay unchecked.
     @overload
@@ -106,8 +109,9 @@ class Cached(Generic[P, R]):
         """As a method, of its instance."""
         if instance is None:
             return self
-        method = copy.copy(self)
-        method._bound = (instance,)
+        # `copy.copy` would cost more than a near hit.
+        method = object.__new__(type(self))
+        method.__dict__.update(self.__dict__, _bound=(instance,))
         return method
 
     async def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done:
@@ -161,17 +165,18 @@ class Cached(Generic[P, R]):
         """Nothing is stored for these arguments any more: the next caller waits for the result."""
         return await self._client.delete(self._key(args, kwargs))
 
-    def _decode(self, entry: Entry[bytes | None]) -> R:
+    def _decode(self, entry: Found | Entry[bytes | None]) -> R:
         """Decodes the caller's own copy of the result."""
-        if entry.state is State.PLACEHOLDER:
-            return cast(R, self._rules.placeholder)
-        return cast(R, None if entry.value is None else self._rules.serializer.loads(entry.value))
+        if entry.value is not None:
+            result: R = self._rules.serializer.loads(entry.value)
+            return result
+        return cast(R, self._rules.placeholder if entry.state is State.PLACEHOLDER else None)
 
     def _key(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         return self._naming.key(self._bound + args, kwargs)
 
-    def _load(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Load:
-        key = self._key(args, kwargs)
+    def _load(self, args: tuple[Any, ...], kwargs: dict[str, Any], key: bytes | None = None) -> Load:
+        key = self._key(args, kwargs) if key is None else key
         job = FunctionJob(self.fn, self._state, key, Arguments(self._bound, args, kwargs))
         return Load(self._client, key, job, self._rules.terms)
 

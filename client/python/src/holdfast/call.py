@@ -98,8 +98,16 @@ class Call:
         self._is_unknown = False
         self._last: Error | None = None
 
-    async def run(self, send: Send[T]) -> T:
+    async def run(self, send: Send[T], begun: Attempt | None = None) -> T:
+        """`begun` is the first attempt, if its request has already been sent."""
         try:
+            if begun:
+                self._tried.append(begun.node)
+                try:
+                    return await self._ask_with_backup(begun, send)
+                except Error as error:
+                    failure = error
+                await self._failed(failure)
             return await self._run(send)
         finally:
             # Ends the backups, which share the timer.
@@ -170,7 +178,8 @@ class Call:
 
     async def _ask_with_backup(self, attempt: Attempt, send: Send[T]) -> T:
         backup: Future[T] = Future()
-        call_off = self._waiting.later(attempt.check_interval, functools.partial(self._back_up, attempt, send, backup))
+        back_up = functools.partial(self._back_up, attempt, send, backup)
+        call_off = self._waiting.later(attempt.check_interval - attempt.age, back_up)
         try:
             return await self._ask(attempt, send)
         except Error as error:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from typing import TYPE_CHECKING, Any, Callable
+from typing import TYPE_CHECKING, Any, Callable, Protocol
 
 from .contract import Method, serialize
 from .fork import LOCK
@@ -15,6 +15,18 @@ from .route import Node
 
 if TYPE_CHECKING:
     from .attempt import Attempt
+    from .waiting import Probe
+
+
+class Line(Protocol):
+    """The Exchange connection that carries an attempt. Its members mean what those of `Connection` do."""
+
+    @property
+    def delivered_at(self) -> float: ...
+
+    def is_receiving(self) -> bool: ...
+
+    def ping(self) -> Probe: ...
 
 
 class Connection:

@@ -19,6 +19,7 @@ from .load import Loads
 from .loading.result import Entry, Loaded, NotFound
 from .members import Members
 from .naming import Key, Tags
+from .near.options import NearCache
 from .read import Reads
 from .refresh import Refreshes
 from .scan import Scanned, Scans
@@ -106,6 +107,7 @@ class Client:
         region: str | None = None,
         zone: str | None = None,
         wait_at_exit: bool = True,
+        near_cache: bool | NearCache = False,
     ) -> None:
         """Connects to nothing yet.
 
@@ -126,6 +128,8 @@ class Client:
         :param zone: The client's zone within its region, matched against `node.zone`.
         :param wait_at_exit: Wraps `os._exit`, so that it waits for this client's background refreshes. If false, they
             are lost, and their leases lapse after a few seconds.
+        :param near_cache: Keeps the results of `get`, `batch_get`, `get_or_load` and cached functions in this process,
+            until the cluster reports a change. True stands for `NearCache()`.
         """
         shared = Shared(
             Threads,
@@ -138,6 +142,7 @@ class Client:
             follow_leader=follow_leader,
             locality=locality(discover, region, zone),
             wait_at_exit=wait_at_exit,
+            near_cache=near_cache,
         )
         self._calls = _Calls(shared)
 
@@ -388,7 +393,13 @@ class Cached(Generic[P, R]):
 
     def __get__(self, instance: Any, owner: Any = None) -> Any:
         """As a method, of its instance."""
-        return self if instance is None else Cached(self._calls.__get__(instance, owner))
+        if instance is None:
+            return self
+        calls = self._calls.__get__(instance, owner)
+        # `__init__` would cost more than a near hit.
+        method = object.__new__(Cached)
+        method.__dict__.update(self.__dict__, _calls=calls, __wrapped__=calls)
+        return method
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Done:
         """Marks the result for these arguments as stale, and recomputes it in the background if it exists. Callers wait

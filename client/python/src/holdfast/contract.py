@@ -13,6 +13,10 @@ from .v1 import cluster_pb2, txn_pb2
 
 #: A reader waits this many seconds beyond a stream's deadline, so that gRPC reports the deadline first.
 DEADLINE_SLACK = 1.0
+#: The largest message of the contract, either way.
+MESSAGE_BYTES_MAX = 10 << 20
+#: The most keys in a batch or a sync.
+BATCH_KEYS_MAX = 1000
 #: The bytes per second of the narrowest link that a request is expected to cross.
 _SLOW_LINK_RATE = 16_000
 
@@ -21,6 +25,8 @@ _SLOW_LINK_RATE = 16_000
 class Method:
     path: str
     parse: Callable[[bytes], Any]
+    #: Its field in `ExchangeCall`, if it has one.
+    field: str = ""
 
 
 def serialize(request: Message) -> bytes:
@@ -47,9 +53,9 @@ def lacks_quorum(response: object) -> bool:
     return isinstance(response, v1.GetResponse) and response.lease.state == v1.LEASE_STATE_UNAVAILABLE
 
 
-def _method(name: str, response: type[Message]) -> Method:
+def _method(name: str, response: type[Message], field: str = "") -> Method:
     service = v1.DESCRIPTOR.services_by_name["CacheService"].full_name
-    return Method(f"/{service}/{name}", response.FromString)
+    return Method(f"/{service}/{name}", response.FromString, field)
 
 
 def _txn_method(name: str, response: type[Message]) -> Method:
@@ -57,15 +63,16 @@ def _txn_method(name: str, response: type[Message]) -> Method:
     return Method(f"/{service}/{name}", response.FromString)
 
 
-GET = _method("Get", v1.GetResponse)
-BATCH_GET = _method("BatchGet", v1.BatchGetResponse)
-SET = _method("Set", v1.SetResponse)
-TOUCH = _method("Touch", v1.TouchResponse)
-DELETE = _method("Delete", v1.DeleteResponse)
-INVALIDATE = _method("Invalidate", v1.InvalidateResponse)
+GET = _method("Get", v1.GetResponse, "get")
+BATCH_GET = _method("BatchGet", v1.BatchGetResponse, "batch_get")
+SET = _method("Set", v1.SetResponse, "set")
+TOUCH = _method("Touch", v1.TouchResponse, "touch")
+DELETE = _method("Delete", v1.DeleteResponse, "delete")
+INVALIDATE = _method("Invalidate", v1.InvalidateResponse, "invalidate")
 REFRESH = _method("Refresh", v1.RefreshResponse)
 COMPLETE_LEASE = _method("CompleteLease", v1.CompleteLeaseResponse)
 ABANDON_LEASE = _method("AbandonLease", v1.AbandonLeaseResponse)
+EXCHANGE = _method("Exchange", v1.ExchangeResponse)
 WATCH = _method("Watch", v1.WatchResponse)
 SCAN = _method("Scan", v1.ScanResponse)
 WATCH_MEMBERS = Method("/holdfast.v1.ClusterService/WatchMembers", cluster_pb2.WatchMembersResponse.FromString)

@@ -8,11 +8,13 @@ import time
 class Timer:
     def __init__(self, total: float) -> None:
         self.total = total
-        self._at = time.monotonic() + total
+        self.began_at = time.monotonic()
+        self._at = self.began_at + total
 
     def left(self) -> float:
         """In seconds, never below 0."""
-        return max(0.0, self._at - time.monotonic())
+        left = self._at - time.monotonic()
+        return left if left > 0 else 0.0
 
     def expire(self) -> None:
         self._at = time.monotonic()

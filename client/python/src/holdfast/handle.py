@@ -21,10 +21,13 @@ from .deadline import Timer
 from .discovery import Discovery, Locality
 from .endpoint import addresses
 from .error import Error
+from .exchange.exchanges import Exchanges
+from .exchange.sent import BRIEF_SECONDS, SMALL, SMALL_BYTES_MAX, Sent
 from .fork import renew_in_child
 from .loading.sidecar import Sidecar
 from .loading.state import LoadState
 from .mutation import Mutation, Mutations
+from .near.options import NearCache
 from .process_exit import finish_before_exit
 from .retry import Budget, Kind
 from .route import Routes
@@ -65,6 +68,7 @@ class Shared:
         follow_leader: bool,
         locality: Locality | None,
         wait_at_exit: bool,
+        near_cache: bool | NearCache | None,
     ) -> None:
         nodes, tls = addresses(endpoints, tls)
         wiring = Wiring(tls, token and token.strip(), seconds(connect_timeout))
@@ -76,6 +80,10 @@ class Shared:
         self.watches = Routes(nodes, False, self.waiting.dial, for_watches=True)
         if locality:
             Discovery(self.waiting, locality, (self.routes, self.watches)).attach()
+        near_cache = near_cache if isinstance(near_cache, NearCache) else NearCache() if near_cache else None
+        self.exchanges = Exchanges(wiring, self.waiting, self.routes, near_cache)
+        #: False in the sidecar's copy, whose threads must not depend on the callers' connections.
+        self.uses_exchange = True
         self.mutations = Mutations()
         self.loads = LoadState()
         self.patience = Patience(retries, retries, Budget())
@@ -90,10 +98,12 @@ class Shared:
         self.mutations = Mutations()
         self.loads = LoadState()
         self.waiting.renew()
+        self.exchanges.renew()
         self.sidecar.renew()
 
     async def close(self) -> None:
         await self.waiting.close()
+        self.exchanges.close()
         self.sidecar.close()
 
 
@@ -112,11 +122,12 @@ class Handle:
         self._shared = shared
         self._session = Session()
         self._patience = shared.patience
+        self._impatient_copy: Self | None = None
 
     def __copy__(self) -> Self:
-        # Every get-or-load copies its handle, and the default copy takes several times as long.
+        # The default copy takes several times as long.
         client = object.__new__(type(self))
-        client.__dict__.update(self.__dict__)
+        client.__dict__.update(self.__dict__, _impatient_copy=None)
         return client
 
     # ---- what was seen ----
@@ -157,8 +168,11 @@ class Handle:
 
     def _impatient(self) -> Self:
         """Returns the same session with calls that fail soon if no node accepts a connection."""
-        client = copy.copy(self)
-        client._patience = self._shared.short_patience
+        client = self._impatient_copy
+        if client is None:
+            client = copy.copy(self)
+            client._patience = self._shared.short_patience
+            self._impatient_copy = client
         return client
 
     def _timer(self, timeout: Seconds | None) -> Timer:
@@ -166,31 +180,91 @@ class Handle:
         return Timer(self._shared.timeout if timeout is None else seconds(timeout))
 
     async def _call(self, kind: Kind, method: Method, request: Message, timer: Timer) -> Any:
+        """Makes a unary call."""
+        key = routing_key(request) or self._shared.routes.common_key(getattr(request, "keys", ()))
+        return await self._attempts(kind, method, request, timer, key, None)
+
+    async def _exchange(
+        self, kind: Kind, method: Method, request: Message, timer: Timer, key: bytes | None, lane: int
+    ) -> Any:
+        """Makes a call on an Exchange stream, if there is one. `key` decides its route.
+
+        Most calls succeed within a moment on an open connection. The others continue in `_attempts`.
+        """
+        shared, left = self._shared, timer.left()
+        if not shared.uses_exchange:
+            return await self._attempts(kind, method, request, timer, key, None)
+        node = shared.routes.ready(kind, key) if left > 2 * BRIEF_SECONDS else None
+        generation = node.generation if node else 0
+        sent = shared.exchanges.send(node, lane, method.field, request, left) if node else None
+        if node is None or sent is None:
+            return await self._attempts(kind, method, request, timer, key, lane)
+        try:
+            await sent.wait_briefly()
+            if sent.response is None:
+                begun = Attempt(node, shared.waiting.connection(node), timer.total)
+                begun.generation, begun.timer, begun.sent = generation, copy.copy(timer), sent
+                return await self._attempts(kind, method, request, timer, key, lane, begun)
+        except BaseException:
+            sent.abandon()
+            raise
+        node.served(kind)
+        self._patience.budget.earn()
+        if sent.leader:
+            shared.routes.learn_leader(kind, key, sent.leader)
+        return sent.response
+
+    async def _attempts(
+        self,
+        kind: Kind,
+        method: Method,
+        request: Message,
+        timer: Timer,
+        key: bytes | None,
+        lane: int | None,
+        begun: Attempt | None = None,
+    ) -> Any:
+        """Runs a call through its attempts. Without a `lane`, all of them are unary."""
         shared = self._shared
-        key = routing_key(request) or shared.routes.common_key(getattr(request, "keys", ()))
 
         async def send(attempt: Attempt) -> Any:
-            node = attempt.node
-            answer, headers = await shared.waiting.call(node, method, request, attempt)
-            if leaders := status.shard_leaders_of(headers):
-                shared.routes.learn_shard_leaders(leaders)
-            if leader := status.leader_of(headers):
+            sent: Sent | None = None
+            if lane is not None:
+                sent = await shared.exchanges.carry(attempt, lane, method.field, request, kind is Kind.WRITE)
+            leader: str | None
+            if sent:
+                answer, leader = sent.response, sent.leader
+            else:
+                answer, headers = await shared.waiting.call(attempt.node, method, request, attempt)
+                leader = status.leader_of(headers)
+                if leaders := status.shard_leaders_of(headers):
+                    shared.routes.learn_shard_leaders(leaders)
+            if leader:
                 shared.routes.learn_leader(kind, key, leader)
             return answer
 
-        return await Call(shared.routes, self._patience, shared.waiting, kind, timer, request, key).run(send)
+        try:
+            return await Call(shared.routes, self._patience, shared.waiting, kind, timer, request, key).run(send, begun)
+        except Error as error:
+            self._forget_if_refused(getattr(request, "token", b""), error)
+            raise
 
     @contextlib.contextmanager
     def _sending(self, token: Token | None) -> Iterator[bytes]:
+        """Encodes the token of a stream's request, and handles its refusal."""
+        encoded = token.encode() if token else b""
+        try:
+            yield encoded
+        except Error as error:
+            self._forget_if_refused(encoded, error)
+            raise
+
+    def _forget_if_refused(self, token: bytes, error: Error) -> None:
         """Lets go of the session's token if the node says it is from before a restore, or has seen what the cluster
         never had; without that, no session read of this client would ever succeed again.
         """
-        try:
-            yield token.encode() if token else b""
-        except Error as error:
-            if token and error.reason in ("TOKEN_EPOCH", "TOKEN_AHEAD"):
-                self._session.forget_epoch(token.epoch)
-            raise
+        if token and error.reason in ("TOKEN_EPOCH", "TOKEN_AHEAD"):
+            self._session.forget_epoch(Token.decode(token).epoch)
 
     async def _named(self, timer: Timer) -> Mutation:
         """Waiting for a name is part of the call's time."""
@@ -205,4 +279,6 @@ class Handle:
         timer = self._timer(timeout)
         with await self._named(timer) as mutation:
             request.request_id.CopyFrom(mutation.request_id)
+            if method.field and request.ByteSize() <= SMALL_BYTES_MAX:
+                return await self._exchange(Kind.WRITE, method, request, timer, request.key or None, SMALL)
             return await self._call(Kind.WRITE, method, request, timer)

@@ -100,6 +100,7 @@ class Leases(Reads, Writes):
         request = v1.GetRequest(
             key=as_bytes(key),
             consistency=level(consistency),
+            token=self._read_token(consistency),
             fetch_on_miss=on_miss(fetch_on_miss),
             lease=True,
             lease_timeout=duration(lease_timeout),
@@ -107,9 +108,9 @@ class Leases(Reads, Writes):
             lease_renewal=duration(_RENEWAL_SECONDS) if is_renewed else None,
             accept_not_found=is_renewed,
         )
-        with self._sending(self._token_for(consistency)) as request.token:
-            response = await self._call(Kind.WRITE, contract.GET, request, timer)
-        found = self._found(response)
+        # The node would continue a cancelled call on an Exchange stream, which could then win the lease.
+        response = await self._call(Kind.WRITE, contract.GET, request, timer)
+        found = self._found(response, timer)
         if not response.HasField("lease"):
             return Leased(found, Maker.NOBODY, None, None)
         maker = _MAKERS.get(response.lease.state, Maker.UNAVAILABLE)

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Callable
 
+from .answer import Found
 from .job import CallbackJob
 from .lease import Leases
 from .loading.caller import Load
-from .loading.result import Entry
-from .loading.terms import Terms
+from .loading.first_read import read_key
+from .loading.result import Entry, as_entry
+from .loading.terms import Terms, check_modes
 from .times import Seconds
 from .value import Bytes, as_bytes, as_tuple
 
@@ -49,6 +51,12 @@ class Loads(Leases):
         :param timeout: Limits the wait for the cluster and for another caller's load, but not the time in `make`.
             Without it, only each request is limited, by the client's timeout.
         """
+        key = key.encode() if type(key) is str else as_bytes(key)
+        if foreground:
+            check_modes(foreground, fetch_on_miss)
+        read = await read_key(self, key, timeout)
+        if isinstance(read, Found):
+            return read.value
         terms = Terms(
             ttl,
             stale_while_revalidate,
@@ -59,7 +67,7 @@ class Loads(Leases):
             fetch_on_stale_threshold,
             foreground,
         )
-        return (await self._load(key, make, tags, terms).run(timeout)).value
+        return (await self._load(key, make, tags, terms).run(read)).value
 
     async def load(
         self,
@@ -78,6 +86,12 @@ class Loads(Leases):
         timeout: Seconds | None = None,
     ) -> Entry[bytes | None]:
         """Like `get_or_load`, but also returns the value's state and age."""
+        key = key.encode() if type(key) is str else as_bytes(key)
+        if foreground:
+            check_modes(foreground, fetch_on_miss)
+        read = await read_key(self, key, timeout)
+        if isinstance(read, Found):
+            return as_entry(read.answer)
         terms = Terms(
             ttl,
             stale_while_revalidate,
@@ -88,8 +102,8 @@ class Loads(Leases):
             fetch_on_stale_threshold,
             foreground,
         )
-        return await self._load(key, make, tags, terms).run(timeout)
+        return await self._load(key, make, tags, terms).run(read)
 
-    def _load(self, key: Bytes, make: Callable[[], Any], tags: Iterable[str], terms: Terms) -> Load:
+    def _load(self, key: bytes, make: Callable[[], Any], tags: Iterable[str], terms: Terms) -> Load:
         job = CallbackJob(lambda: self._shared.waiting.result(make), as_tuple(tags))
-        return Load(self, as_bytes(key), job, terms)
+        return Load(self, key, job, terms)

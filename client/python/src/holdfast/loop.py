@@ -52,9 +52,12 @@ class Loop:
             )
         return self._loops.current().channels.to(node, self._open)
 
+    def is_intercepted(self, connection: Connection) -> bool:
+        return bool(getattr(connection.channel, "_unary_unary_interceptors", None))
+
     async def call(self, node: Node, method: Method, request: Message, attempt: Attempt) -> tuple[Any, Any]:
-        channel, timeout, metadata = attempt.connection.channel, attempt.timer.total, self._wiring.metadata
-        if getattr(channel, "_unary_unary_interceptors", None):
+        channel, timeout, metadata = attempt.connection.channel, attempt.timer.left(), self._wiring.metadata
+        if self.is_intercepted(attempt.connection):
             # A tracing library has added interceptors, which a stream would bypass.
             unary = channel.unary_unary(method.path, serialize, method.parse)
             call = unary(request, timeout=timeout, metadata=metadata)
@@ -183,10 +186,18 @@ class LoopSignal:
     def set(self) -> None:
         # The waiter's loop may be closed.
         with contextlib.suppress(RuntimeError):
-            self._future.get_loop().call_soon_threadsafe(self._future.cancel)
+            self._future.get_loop().call_soon_threadsafe(self._end)
 
     async def wait(self, seconds: float) -> None:
-        await asyncio.wait([self._future], timeout=seconds)
+        timer = self._future.get_loop().call_later(seconds, self._end)
+        try:
+            await self._future
+        finally:
+            timer.cancel()
+
+    def _end(self) -> None:
+        if not self._future.done():
+            self._future.set_result(None)
 
 
 class LoopStream:

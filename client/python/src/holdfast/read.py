@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
 from . import contract
-from .answer import Answer, Bounded, Consistency, Found, Replica, answer_of
-from .error import Error
+from .answer import Answer, Bounded, Consistency, Found, Replica, answer_of, found_of
+from .batch import Batch, batch_of, joined
+from .deadline import Timer
+from .exchange.sent import BULK, SMALL, SMALL_BYTES_MAX, TRACKED
 from .handle import Handle
+from .near.store import HITS_PER_TURN, NearStore
 from .retry import Kind
-from .status import said_error, status_code
 from .times import Seconds, duration
 from .token import Token
 from .v1 import cache_pb2 as v1
 from .v1 import txn_pb2
 from .value import Bytes, as_bytes, as_tuple
+
+# Looking up a member of an enum costs as much as a call.
+_SESSION = Consistency.SESSION
+_READ = Kind.READ
 
 
 class Reads(Handle):
@@ -51,9 +58,19 @@ class Reads(Handle):
         :param token: For this call only: see at least what this token has seen, beside what the session has.
         :param timeout: This call's total time instead of the client's.
         """
+        key = key.encode() if type(key) is str else as_bytes(key)
+        has_terms = not (max_age is None and if_version_not is None and fetch_on_miss is None and token is None)
+        if consistency is _SESSION and not (has_terms or serve_behind or fail_behind or only_if_cached or no_cache):
+            if near := self._shared.exchanges.near:
+                if near.hits > HITS_PER_TURN:
+                    await near.yield_turn(self._shared.waiting)
+                if found := near.look_up(key, self._session):
+                    return found
+            return await self._get_remote(key, self._timer(timeout))
         request = v1.GetRequest(
-            key=as_bytes(key),
+            key=key,
             consistency=level(consistency),
+            token=self._read_token(consistency, token),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
             on_behind=on_behind(serve_behind, fail_behind),
             max_age=duration(max_age),
@@ -62,8 +79,10 @@ class Reads(Handle):
             if_version_not=if_version_not,
             fetch_on_miss=on_miss(fetch_on_miss),
         )
-        with self._sending(self._token_for(consistency, token)) as request.token:
-            return self._found(await self._call(Kind.READ, contract.GET, request, self._timer(timeout)))
+        # The node does not hold back a large value that it may have fetched for this read.
+        lane = BULK if no_cache or max_age is not None else SMALL
+        timer = self._timer(timeout)
+        return self._found(await self._exchange(_READ, contract.GET, request, timer, key, lane), timer)
 
     async def batch_get(
         self,
@@ -76,15 +95,18 @@ class Reads(Handle):
         timeout: Seconds | None = None,
     ) -> Batch:
         """Reads up to 1,000 keys, each answered for itself: there is no common snapshot. The parameters are `get`'s."""
+        encoded = [key.encode() if type(key) is str else as_bytes(key) for key in as_tuple(keys)]
+        timer = self._timer(timeout)
+        is_plain = consistency is _SESSION and token is None and not (serve_behind or fail_behind)
+        if is_plain and (near := self._shared.exchanges.near) and 0 < len(encoded) <= contract.BATCH_KEYS_MAX:
+            return await self._batch_near(near, encoded, timer)
         request = v1.BatchGetRequest(
-            keys=map(as_bytes, as_tuple(keys)),
             consistency=level(consistency),
+            token=self._read_token(consistency, token),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
             on_behind=on_behind(serve_behind, fail_behind),
         )
-        with self._sending(self._token_for(consistency, token)) as request.token:
-            response = await self._call(Kind.READ, contract.BATCH_GET, request, self._timer(timeout))
-        return Batch(tuple(map(_result, response.results)), *self._seen(response))
+        return await self._batch_remote(request, encoded, timer, SMALL)
 
     async def atomic_get(
         self,
@@ -102,12 +124,54 @@ class Reads(Handle):
         request = txn_pb2.AtomicGetRequest(
             keys=map(as_bytes, as_tuple(keys)),
             consistency=level(consistency),
+            token=self._read_token(consistency, token),
             max_staleness=duration(consistency.max_staleness) if isinstance(consistency, Bounded) else None,
             on_behind=on_behind(serve_behind, fail_behind),
         )
-        with self._sending(self._token_for(consistency, token)) as request.token:
-            response = await self._call(Kind.READ, contract.ATOMIC_GET, request, self._timer(timeout))
+        response = await self._call(_READ, contract.ATOMIC_GET, request, self._timer(timeout))
         return AtomicRead(tuple(map(answer_of, response.answers)), *self._seen(response))
+
+    async def _get_remote(self, key: bytes, timer: Timer) -> Found:
+        """Reads a key from the cluster without any option, so that the near cache can keep the result."""
+        request = v1.GetRequest()
+        request.key = key
+        request.consistency = v1.CONSISTENCY_SESSION
+        request.token = self._session.for_read()
+        lane = TRACKED if self._shared.exchanges.near else SMALL
+        return self._found(await self._exchange(_READ, contract.GET, request, timer, key, lane), timer)
+
+    async def _batch_remote(self, request: v1.BatchGetRequest, keys: list[bytes], timer: Timer, lane: int) -> Batch:
+        request.keys.extend(keys)
+        if len(keys) > contract.BATCH_KEYS_MAX or sum(map(len, keys)) > SMALL_BYTES_MAX:
+            response = await self._call(_READ, contract.BATCH_GET, request, timer)
+        else:
+            key = self._shared.routes.common_key(keys)
+            response = await self._exchange(_READ, contract.BATCH_GET, request, timer, key, lane)
+        self._session.see_encoded(response.token)
+        return batch_of(response, time.monotonic() - timer.began_at)
+
+    async def _batch_near(self, near: NearStore, keys: list[bytes], timer: Timer) -> Batch:
+        """Asks the cluster only for the keys that the near cache cannot serve."""
+        if near.hits > HITS_PER_TURN:
+            await near.yield_turn(self._shared.waiting)
+        remote: list[tuple[list[bytes], Batch]] = []
+        wanted = list(dict.fromkeys(keys))
+        while True:
+            local = {key: found for key in wanted if (found := near.look_up(key, self._session))}
+            if len(local) == len(wanted):
+                return joined(keys, local, remote)
+            if remote:
+                # Entries have lapsed during the request. More may lapse during the next, so it asks for all.
+                local = {}
+            missing = [key for key in wanted if key not in local]
+            request = v1.BatchGetRequest(consistency=v1.CONSISTENCY_SESSION, token=self._session.for_read())
+            remote.append((missing, await self._batch_remote(request, missing, timer, TRACKED)))
+            wanted = list(local)
+
+    def _read_token(self, consistency: Consistency | Bounded, named: Token | None = None) -> bytes:
+        if token := named and self._token_for(consistency, named):
+            return token.encode()
+        return self._session.for_read() if consistency is _SESSION else b""
 
     def _token_for(self, consistency: Consistency | Bounded, named: Token | None = None) -> Token | None:
         """What to send: with SESSION all that was seen, and always what the caller has named."""
@@ -117,18 +181,9 @@ class Reads(Handle):
         # One from before a restore goes alone: merged it would be lost, and nobody told.
         return kept.merge(named) if kept and kept.epoch == named.epoch else named
 
-    def _found(self, response: Any) -> Found:
-        return Found(answer_of(response.answer), *self._seen(response))
-
-
-@dataclass(frozen=True)
-class Batch:
-    """A `batch_get` answered."""
-
-    #: For each key asked for, in order, an answer or why there is none.
-    results: tuple[Answer[bytes] | Error, ...]
-    replica: Replica
-    token: Token
+    def _found(self, response: Any, timer: Timer) -> Found:
+        self._session.see_encoded(response.token)
+        return found_of(response, time.monotonic() - timer.began_at)
 
 
 @dataclass(frozen=True)
@@ -144,19 +199,6 @@ class AtomicRead:
     def values(self) -> tuple[bytes | None, ...]:
         """The value of each key, or None for a miss."""
         return tuple(answer.value for answer in self.answers)
-
-
-def _result(result: v1.BatchGetResult) -> Answer[bytes] | Error:
-    if result.HasField("answer"):
-        return answer_of(result.answer)
-    return key_error(result.error)
-
-
-def key_error(wire: Any) -> Error:
-    """Converts the error of one key of a batch, or of one operation of a transaction."""
-    said = {**wire.metadata, "upstream": wire.upstream}
-    retry_after = wire.retry_after.ToTimedelta() if wire.HasField("retry_after") else None
-    return said_error(status_code(wire.code), wire.reason, wire.message, said, retry_after)
 
 
 def level(consistency: Consistency | Bounded) -> Any:

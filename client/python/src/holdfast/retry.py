@@ -116,7 +116,8 @@ class Budget:
 
     def earn(self) -> None:
         """A call was answered."""
-        self._rounds = min(self._rounds + _EARNED, _SAVED_MAX)
+        if self._rounds < _SAVED_MAX:
+            self._rounds = min(self._rounds + _EARNED, _SAVED_MAX)
 
     def spend(self) -> bool:
         """Whether there is one more round."""

@@ -58,6 +58,11 @@ class Contact(enum.IntEnum):
     DOWN = enum.auto()
 
 
+# Looking up a member of an enum costs as much as a call.
+_CONNECTED = Contact.CONNECTED
+_WRITE = Kind.WRITE
+
+
 class _SetAside(NamedTuple):
     since: float
     seconds: float
@@ -78,6 +83,16 @@ class Node:
         self._reconnects_restored_at = 0.0
         self._reconnected_at = -math.inf
         self._set_aside: dict[Kind, _SetAside] = {}
+
+    @property
+    def settles_at(self) -> float:
+        """When the node may get further connections again, which is later the more were replaced recently.
+
+        Behind a balancer, each connection is another chance to reach the node that is failing.
+        """
+        if not self.generation:
+            return 0.0
+        return self._reconnected_at + (self._reconnects_restored_at - self._reconnected_at) / 4
 
     def asked(self) -> int:
         """Returns the generation to pass to `reconnect` if the request that is sent now fails."""
@@ -108,7 +123,8 @@ class Node:
         self._set_aside[kind] = _SetAside(time.monotonic(), seconds)
 
     def served(self, kind: Kind) -> None:
-        self._set_aside.pop(kind, None)
+        if self._set_aside:
+            self._set_aside.pop(kind, None)
 
     def aside_since(self, kind: Kind) -> float:
         """Returns the time of the failure for which the node is set aside, or 0."""
@@ -153,6 +169,7 @@ class Routes:
         self._for_watches = for_watches
         #: The endpoints and members with their distances, nearest first. Replaced as a whole.
         self._distances = dict.fromkeys(self._endpoints, 0)
+        self._nearest = self._endpoints[0]
         self.discovery: MemberSource | None = None
         self._follows_leader = follows_leader
         self._dial = dial
@@ -176,10 +193,25 @@ class Routes:
             first = [leaders.nodes[leaders.shard_of(key)]]
         elif holders and key:
             # Equal holders keep the order of the reporting node, which is near the client and lists its nearest first.
-            nearest = next(iter(distances))
+            nearest = self._nearest
             first = sorted(holders.of(key), key=lambda node: (distances.get(node, math.inf), node is not nearest))
         nodes = filter(None, dict.fromkeys([*first, *distances]))
         return sorted(nodes, key=lambda node: node.aside_since(kind))
+
+    def ready(self, kind: Kind, key: bytes | None) -> Node | None:
+        """Returns the node to ask first, if a call can go there without a probe or a new member list."""
+        if self.discovery and self.discovery.is_due():
+            return None
+        node: Node | None = None
+        if kind is _WRITE:
+            leaders = self._leaders
+            node = leaders.nodes[leaders.shard_of(key)] or self._nearest
+        elif not (self._holders and key):
+            node = self._nearest
+        if node is None or node.contact is not _CONNECTED or node._set_aside:
+            nodes = self.candidates(kind, key)
+            node = self.pick(nodes) if len(nodes) > 1 else nodes[0]
+        return node if node and node.contact is _CONNECTED else None
 
     def pick(self, nodes: Iterable[Node]) -> Node | None:
         """Returns the first node that is connected or untried. Dials those before it, so that calls return to them."""
@@ -257,7 +289,7 @@ class Routes:
             # Known members keep their order, so that reads stay on their connection.
             nodes.sort(key=lambda node: order.get(node, len(order)))
             distances.update(dict.fromkeys(nodes, distance))
-        self._distances = distances
+        self._distances, self._nearest = distances, next(iter(distances))
 
     def _learn_holders(self, reported: ShardLeaders) -> None:
         known = self._holders

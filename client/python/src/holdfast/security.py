@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import ssl
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Union
 
 import grpc
 
-#: The largest message of the contract, either way.
-_MESSAGE_BYTES_MAX = 10 << 20
+from .contract import MESSAGE_BYTES_MAX
+
 #: gRPC connects again by itself. It is never longer silent than this, so that a node that is back is found soon.
 _RECONNECT_MS = (100, 1_000)
 #: While a call waits, its connection is pinged this often, and closed if its packets are dropped for so long.
 _PROBE_EVERY_MS = 1_000
-_PROBE_TIMEOUT_MS = 2_000
+PROBE_TIMEOUT_MS = 2_000
 
 #: A file, or what is in it.
 Pem = Union[str, "Path", bytes]
@@ -41,6 +44,21 @@ class Tls:
             certificate_chain=_read(self.certificate),
         )
 
+    def context(self) -> ssl.SSLContext:
+        """Returns the same settings for connections outside gRPC."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.set_alpn_protocols(["http/1.1"])
+        if roots := _read(self.ca) or _system_roots():
+            context.load_verify_locations(cadata=roots.decode("ascii", "ignore"))
+        else:
+            context.load_default_certs()
+        if self.certificate and self.key:
+            with _as_file(self.certificate) as certificate, _as_file(self.key) as key:
+                # Without a password, OpenSSL would ask for one on the terminal.
+                context.load_cert_chain(certificate, key, password="")
+        return context
+
 
 @dataclass(frozen=True)
 class Wiring:
@@ -57,8 +75,8 @@ class Wiring:
     def channel(self, grpc_api: Any, address: str, for_watches: bool) -> Any:
         """`grpc_api` is `grpc` or `grpc.aio`."""
         options: list[tuple[str, int | str]] = [
-            ("grpc.max_send_message_length", _MESSAGE_BYTES_MAX),
-            ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
+            ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+            ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
             ("grpc.enable_http_proxy", 0),
             # Each channel has a connection of its own: one that a slow watch fills must hold up no call.
             ("grpc.use_local_subchannel_pool", 1),
@@ -66,7 +84,7 @@ class Wiring:
             ("grpc.initial_reconnect_backoff_ms", _RECONNECT_MS[0]),
             ("grpc.max_reconnect_backoff_ms", _RECONNECT_MS[1]),
             ("grpc.keepalive_time_ms", _PROBE_EVERY_MS),
-            ("grpc.keepalive_timeout_ms", _PROBE_TIMEOUT_MS),
+            ("grpc.keepalive_timeout_ms", PROBE_TIMEOUT_MS),
             ("grpc.http2.max_pings_without_data", 0),
         ]
         if grpc_api is grpc:
@@ -75,7 +93,7 @@ class Wiring:
         if for_watches:
             # A frozen process's kernel still acknowledges packets. Calls use probes instead, because a ping can wait
             # for longer than this behind a large value.
-            options.append(("grpc.http2.ping_timeout_ms", _PROBE_TIMEOUT_MS))
+            options.append(("grpc.http2.ping_timeout_ms", PROBE_TIMEOUT_MS))
         if self.tls is None:
             return grpc_api.insecure_channel(address, options=options)
         if self.tls.server_name:
@@ -85,7 +103,7 @@ class Wiring:
     @property
     def probe_timeout(self) -> float:
         """The seconds in which a node must accept a connection and respond on it."""
-        return self.connect_timeout + _PROBE_TIMEOUT_MS / 1000
+        return self.connect_timeout + PROBE_TIMEOUT_MS / 1000
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
@@ -95,6 +113,20 @@ class Wiring:
 
 def _read(pem: Pem | None) -> bytes | None:
     return pem if pem is None or isinstance(pem, bytes) else Path(pem).read_bytes()
+
+
+@contextlib.contextmanager
+def _as_file(pem: Pem) -> Iterator[str | Path]:
+    """The `ssl` module takes keys only from files, and a key that is in memory must not reach a disk."""
+    if not isinstance(pem, bytes):
+        yield pem
+        return
+    if not hasattr(os, "memfd_create"):
+        raise OSError("only gRPC can use a client certificate that is not a file on this system")
+    with open(os.memfd_create("holdfast"), "wb") as file:
+        file.write(pem)
+        file.flush()
+        yield f"/proc/self/fd/{file.fileno()}"
 
 
 def _system_roots() -> bytes | None:

@@ -20,7 +20,7 @@ from .token import InvalidToken, Token
 _DOMAIN = "holdfast"
 #: Names the client address of the leader of the request's shard.
 _LEADER_HEADER = "holdfast-leader"
-_SHARD_LEADERS_HEADER = "holdfast-shard-leaders"
+SHARD_LEADERS_HEADER = "holdfast-shard-leaders"
 _DETAILS_HEADER = "grpc-status-details-bin"
 #: How gRPC begins to say that it had no connection to send the call over. Should it say that in other words one day,
 #: such a mutation is `UNKNOWN`, which is safe.
@@ -108,6 +108,16 @@ def said_error(
     return error
 
 
+def key_error(wire: Any, is_mutation: bool = False) -> Error:
+    """Converts the error of one key of a batch, one operation of a transaction, or one call of an exchange."""
+    said = {**wire.metadata, "upstream": wire.upstream} if wire.upstream else wire.metadata
+    retry_after = wire.retry_after.ToTimedelta() if wire.HasField("retry_after") else None
+    error = said_error(status_code(wire.code), wire.reason, wire.message, said, retry_after)
+    if is_mutation and said.get("applied") != Applied.NO.value:
+        error.applied = Applied.UNKNOWN
+    return error
+
+
 def status_code(number: int) -> grpc.StatusCode:
     """By its number on the wire."""
     return next((code for code in grpc.StatusCode if code.value[0] == number), grpc.StatusCode.UNKNOWN)
@@ -118,12 +128,12 @@ def leader_of(headers: Iterable[Any] | None) -> str | None:
 
 
 def shard_leaders_of(headers: Iterable[Any] | None) -> ShardLeaders | None:
-    text = _headers(headers).get(_SHARD_LEADERS_HEADER)
-    return _parse_shard_leaders(text) if text else None
+    text = _headers(headers).get(SHARD_LEADERS_HEADER)
+    return parse_shard_leaders(text) if text else None
 
 
 @functools.lru_cache(maxsize=8)
-def _parse_shard_leaders(text: str) -> ShardLeaders | None:
+def parse_shard_leaders(text: str) -> ShardLeaders | None:
     """A client that cannot reach the holders gets the same text with every read."""
     return ShardLeaders.parse(text)
 
@@ -131,6 +141,18 @@ def _parse_shard_leaders(text: str) -> ShardLeaders | None:
 def deadline(total: float, applied: Applied = Applied.NO) -> errors.Deadline:
     message = f"no response within {total:g} s"
     return errors.Deadline(message, code=grpc.StatusCode.DEADLINE_EXCEEDED, reason="DEADLINE", applied=applied)
+
+
+def timed_out(is_mutation: bool) -> Error:
+    """Returns what gRPC reports for a request that was sent and had no response in time."""
+    error = said_error(grpc.StatusCode.DEADLINE_EXCEEDED, "", "Deadline Exceeded", {}, None)
+    error.applied = Applied.UNKNOWN if is_mutation else Applied.NO
+    return error
+
+
+def connection_lost(why: str, is_mutation: bool) -> errors.Unavailable:
+    code, applied = grpc.StatusCode.UNAVAILABLE, Applied.UNKNOWN if is_mutation else Applied.NO
+    return errors.Unavailable(f"the connection was lost: {why}", code=code, reason="CONNECTION", applied=applied)
 
 
 def no_answer(address: str, within: float) -> errors.Unavailable:
@@ -155,11 +177,9 @@ def too_large(field: str | None, message: str) -> errors.TooLarge:
 
 
 def _lost(message: str, is_mutation: bool) -> Error:
-    code = grpc.StatusCode.UNAVAILABLE
     if message.startswith(_NEVER_SENT):
-        return errors.Connect(message, code=code, reason="CONNECT")
-    applied = Applied.UNKNOWN if is_mutation else Applied.NO
-    return errors.Unavailable(f"the connection was lost: {message}", code=code, reason="CONNECTION", applied=applied)
+        return errors.Connect(message, code=grpc.StatusCode.UNAVAILABLE, reason="CONNECT")
+    return connection_lost(message, is_mutation)
 
 
 def _headers(metadata: Iterable[Any] | None) -> dict[str, Any]:

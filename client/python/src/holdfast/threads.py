@@ -72,9 +72,12 @@ class Threads:
         cooperate_with_gevent()
         return self._channels.to(node, self._open)
 
+    def is_intercepted(self, connection: Connection) -> bool:
+        return type(connection.channel).__module__ != "grpc._channel"
+
     async def call(self, node: Node, method: Method, request: Message, attempt: Attempt) -> tuple[Any, Any]:
-        channel, timeout, metadata = attempt.connection.channel, attempt.timer.total, self._wiring.metadata
-        if type(channel).__module__ != "grpc._channel":
+        channel, timeout, metadata = attempt.connection.channel, attempt.timer.left(), self._wiring.metadata
+        if self.is_intercepted(attempt.connection):
             # A tracing library has wrapped the channel, and may turn a stream into a plain generator.
             unary = channel.unary_unary(method.path, serialize, method.parse)
             if not can_start_threads():
@@ -219,13 +222,18 @@ def _is_joinable(thread: threading.Thread) -> bool:
 
 class BlockingSignal:
     def __init__(self) -> None:
-        self._event = threading.Event()
+        self._unset = threading.Lock()
+        self._unset.acquire()
 
     def set(self) -> None:
-        self._event.set()
+        try:
+            self._unset.release()
+        except RuntimeError:
+            # It was set already.
+            pass
 
     async def wait(self, seconds: float) -> None:
-        self._event.wait(seconds)
+        self._unset.acquire(timeout=seconds)
 
 
 class BlockingStream:

@@ -6,14 +6,18 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+
+from .varint import varint
 
 #: First byte of an encoded token, so that it can change.
 _FORMAT = 1
 _SHARDS_MAX = 4096
 #: Pairs from this number on are not shards: they tell a node where a watch starts.
-_HINTS = 2560
+HINTS = 2560
+#: Nodes use the hints from this number on only for watches.
+WATCH_ONLY_HINTS = 3072
 #: Ends some stored tokens of watches, and must not spread to a session.
 _NEAR_CACHE_MARK = 4095
 
@@ -44,29 +48,25 @@ class Token:
             return self
         return Token(self.epoch, _maxima(self.seen, other.seen), _maxima(self._hints, other._hints))
 
+    def pairs(self) -> list[tuple[int, int]]:
+        """Returns the shards and hints with their revisions, as they are encoded."""
+        return sorted([*self.seen.items(), *self._hints.items()])
+
+    @classmethod
+    def of_pairs(cls, epoch: int, pairs: Iterable[tuple[int, int]]) -> Token:
+        seen: dict[int, int] = {}
+        hints: dict[int, int] = {}
+        for number, revision in pairs:
+            (seen if number < HINTS else hints)[number] = revision
+        return cls(epoch, seen, hints)
+
     def encode(self) -> bytes:
-        out = bytearray([_FORMAT])
-        _put(out, self.epoch)
-        for number, revision in sorted({**self.seen, **self._hints}.items()):
-            _put(out, number)
-            _put(out, revision)
-        return bytes(out)
+        return encode_epoch(self.epoch) + b"".join(encode_pair(*pair) for pair in self.pairs())
 
     @classmethod
     def decode(cls, data: bytes) -> Token:
         """No bytes are a token that has seen nothing."""
-        if not data:
-            return cls()
-        numbers = _numbers(data[1:])
-        if data[0] != _FORMAT or len(numbers) % 2 == 0:
-            raise InvalidToken("invalid session token")
-        epoch, shards, revisions = numbers[0], numbers[1::2], numbers[2::2]
-        if len(set(shards)) < len(shards) or any(shard >= _SHARDS_MAX for shard in shards):
-            raise InvalidToken("invalid session token")
-        pairs = list(zip(shards, revisions))
-        seen = {shard: revision for shard, revision in pairs if shard < _HINTS}
-        hints = {number: revision for number, revision in pairs if _HINTS <= number < _NEAR_CACHE_MARK}
-        return cls(epoch, seen, hints)
+        return cls.of_pairs(*decode_pairs(data))
 
     def export(self) -> str:
         """As text that fits a header, a cookie or a message."""
@@ -80,6 +80,27 @@ class Token:
             raise InvalidToken("invalid session token") from None
 
 
+def encode_epoch(epoch: int) -> bytes:
+    """Returns the start of a token. Its pairs follow, sorted by number."""
+    return bytes([_FORMAT]) + varint(epoch)
+
+
+def encode_pair(number: int, revision: int) -> bytes:
+    return varint(number) + varint(revision)
+
+
+def decode_pairs(data: bytes) -> tuple[int, Iterable[tuple[int, int]]]:
+    """Returns a token's epoch and pairs."""
+    if not data:
+        return 0, ()
+    numbers = _numbers(data[1:])
+    pairs = dict(zip(numbers[1::2], numbers[2::2]))
+    if data[0] != _FORMAT or len(numbers) != 1 + 2 * len(pairs) or (pairs and max(pairs) >= _SHARDS_MAX):
+        raise InvalidToken("invalid session token")
+    pairs.pop(_NEAR_CACHE_MARK, None)
+    return numbers[0], pairs.items()
+
+
 def _covers(one: Mapping[int, int], other: Mapping[int, int]) -> bool:
     return all(one.get(number, 0) >= revision for number, revision in other.items())
 
@@ -88,15 +109,8 @@ def _maxima(one: Mapping[int, int], other: Mapping[int, int]) -> dict[int, int]:
     return {number: max(one.get(number, 0), other.get(number, 0)) for number in one.keys() | other.keys()}
 
 
-def _put(out: bytearray, number: int) -> None:
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
-
-
 def _numbers(data: bytes) -> list[int]:
-    """Protobuf's varints: seven bits a byte, the lowest first; the last byte of each has its high bit unset."""
+    """Decodes a sequence of varints."""
     numbers = []
     number = shift = 0
     for byte in data:
@@ -105,6 +119,6 @@ def _numbers(data: bytes) -> list[int]:
         if byte < 0x80:
             numbers.append(number)
             number = shift = 0
-    if shift or any(number >= 1 << 64 for number in numbers):
+    if shift or (numbers and max(numbers) >= 1 << 64):
         raise InvalidToken("invalid session token")
     return numbers

@@ -9,8 +9,7 @@ from . import contract
 from .answer import Answer, Replica, answer_of
 from .error import Error
 from .handle import Handle
-from .read import key_error
-from .status import too_large
+from .status import key_error, too_large
 from .times import Seconds, duration
 from .token import Token
 from .txn_items import TxnCompare, TxnOp

@@ -39,7 +39,7 @@ class Probe(Protocol):
 
 
 class Signal(Protocol):
-    """Wakes one waiting caller."""
+    """Wakes one caller, which waits once."""
 
     def set(self) -> None:
         """May be called from any thread."""
@@ -49,6 +49,9 @@ class Signal(Protocol):
 
 class Waiting(Protocol):
     def connection(self, node: Node) -> Connection: ...
+
+    def is_intercepted(self, connection: Connection) -> bool:
+        """Returns whether a tracing library has added interceptors, which see only unary calls as such."""
 
     async def call(self, node: Node, method: Method, request: Message, attempt: Attempt) -> tuple[Any, Any]:
         """Returns the response and its initial metadata. Raises `grpc.RpcError`."""

@@ -1,5 +1,6 @@
 """Get-or-load, as docs/dev/loading.md specifies it.
 
+first_read                       the read that serves a hit
 caller ─► runner ─► holder       one call; its lease requests and its load; the end of the lease
 flight: turns, renewal           what the callers of one key share
 state: flight, failures, outage  what a client remembers between calls

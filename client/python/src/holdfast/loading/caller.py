@@ -1,4 +1,4 @@
-"""One get-or-load call: reads the key, and then returns the stored result, or starts or joins the key's flight.
+"""One get-or-load call: after its first read, it returns the stored result, or starts or joins the key's flight.
 
 fresh          returned
 due or stale   the fallback: returned if another caller is loading, or this caller's load fails
@@ -10,21 +10,21 @@ missing        the flight's outcome
 from __future__ import annotations
 
 import logging
-import math
 import time
 
 import grpc
 
-from ..answer import Answer, LastError, State
+from ..answer import Answer, Found, LastError, State
 from ..deadline import Timer
-from ..error import Error, Failing
+from ..error import Failing
 from ..job import Job
 from ..lease import Leases
-from ..times import Seconds, seconds, span
+from ..times import span
 from . import nesting
+from .first_read import Unserved, read_key
 from .flight import Flight, Outcome
 from .outage import OUT_OF_REACH
-from .result import PENDING, Entry, entry_of
+from .result import PENDING, Entry, as_entry, entry_of
 from .runner import Runner
 from .terms import Terms
 from .turns import SLOW_SECONDS
@@ -47,26 +47,13 @@ class Load:
         self._follows_change = False
         self.key = key
 
-    async def run(self, timeout: Seconds | None = None) -> Entry[bytes | None]:
-        """`timeout` limits the wait for the cluster and for another caller's load."""
-        arrived_at = time.monotonic()
-        timer = Timer(math.inf if timeout is None else seconds(timeout))
-        while True:
-            answer, is_reachable = await self._read(timer)
-            stored = entry_of(answer) if answer else None
-            if stored and stored.state in _CURRENT and answer and not answer.refresh_due:
-                return stored
-            if self._follows_change and stored and stored.state not in _CURRENT:
-                answer, stored = None, None
-            if scopes := [scope for scope in nesting.enclosing() if scope.key == self.key]:
-                return await self._reenter(stored, scopes)
-            if answer and self._is_deferred(answer, stored):
-                return stored or PENDING
-            if _is_too_old(stored) and await self._await_own_refresh(timer):
-                continue
-            if entry := await self._share(stored, is_reachable, arrived_at, timer):
-                nesting.record_input(entry.state)
+    async def run(self, read: Found | Unserved) -> Entry[bytes | None]:
+        """Continues a call after its first read."""
+        while isinstance(read, Unserved):
+            if entry := await self._serve(*read):
                 return entry
+            read = await read_key(self._client, self.key, read.timer)
+        return as_entry(read.answer)
 
     async def refresh(self) -> Entry[bytes | None]:
         """Loads now if the key is due. Returns the stored result instead if another caller holds the lease."""
@@ -89,16 +76,22 @@ class Load:
         while flight and flight.is_background and flight.is_open and not flight.has_holder:
             await self._waiting.sleep(_POLL_SECONDS)
 
-    async def _read(self, timer: Timer) -> tuple[Answer[bytes] | None, bool]:
-        """Returns the key's answer, and whether the cluster is reachable."""
-        try:
-            found = await self._loads.reads.request(
-                self._client, lambda client, timeout: client.get(self.key, timeout=timeout), timer
-            )
-        except Error:
-            # The lease request reports the error too, unless it was about a session from before a restore.
-            return None, True
-        return (found.answer, True) if found else (None, False)
+    async def _serve(
+        self, answer: Answer[bytes] | None, is_reachable: bool, timer: Timer
+    ) -> Entry[bytes | None] | None:
+        """Returns the caller's result for a key that is missing or due, or None if it must read the key again."""
+        stored = entry_of(answer) if answer else None
+        if self._follows_change and stored and stored.state not in _CURRENT:
+            answer, stored = None, None
+        if scopes := [scope for scope in nesting.enclosing() if scope.key == self.key]:
+            return await self._reenter(stored, scopes)
+        if answer and self._is_deferred(answer, stored):
+            return stored or PENDING
+        if _is_too_old(stored) and await self._await_own_refresh(timer):
+            return None
+        if entry := await self._share(stored, is_reachable, timer.began_at, timer):
+            nesting.record_input(entry.state)
+        return entry
 
     def _is_foreground(self) -> bool:
         return self._terms.foreground is not False or bool(nesting.enclosing())

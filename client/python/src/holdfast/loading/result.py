@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Generic, TypeVar
 
@@ -45,6 +45,10 @@ class Entry(Generic[T]):
     state: State
     #: Zero for a value that this call loaded or waited for in its own client.
     age: timedelta = timedelta(0)
+    #: As in `Answer`. None for a value that this call loaded or waited for in its own client.
+    verified_within: timedelta | None = field(default=None, compare=False)
+    #: Whether the near cache served it.
+    is_near: bool = field(default=False, compare=False)
 
 
 #: The entry of a caller that has no value and does not wait for one.
@@ -53,4 +57,8 @@ PENDING: Entry[bytes | None] = Entry(None, State.PLACEHOLDER)
 
 def entry_of(answer: Answer[bytes]) -> Entry[bytes | None] | None:
     """Returns the stored result, or None for a miss or the policy's placeholder."""
-    return Entry(answer.value, answer.state, answer.age) if answer.state in _SERVED else None
+    return as_entry(answer) if answer.state in _SERVED else None
+
+
+def as_entry(answer: Answer[bytes]) -> Entry[bytes | None]:
+    return Entry(answer.value, answer.state, answer.age, answer.verified_within, answer.is_near)

@@ -71,6 +71,7 @@ class Sidecar:
         client = copy.copy(client)
         shared = client._shared = copy.copy(client._shared)
         shared.waiting, shared.routes = self._threads, shared.routes.passive()
+        shared.uses_exchange = False
         return client
 
 

@@ -10,7 +10,6 @@ from ..times import Seconds, seconds
 _LEASE_SECONDS = 60.0
 
 
-# Not frozen, because every hit constructs one, and a frozen class takes several times as long.
 @dataclass
 class Terms:
     """See `get_or_load` for the fields."""
@@ -25,13 +24,15 @@ class Terms:
     foreground: bool | None = None
 
     def __post_init__(self) -> None:
-        if self.foreground and not self.fetch_on_miss:
-            raise ValueError(
-                "fetch_on_miss=False loads in the background, so it cannot be combined with foreground=True"
-            )
+        check_modes(self.foreground, self.fetch_on_miss)
         if not self.fetch_on_miss:
             self.foreground = False
 
     @property
     def lease_seconds(self) -> float:
         return _LEASE_SECONDS if self.lease_timeout is None else seconds(self.lease_timeout)
+
+
+def check_modes(foreground: bool | None, fetch_on_miss: bool) -> None:
+    if foreground and not fetch_on_miss:
+        raise ValueError("fetch_on_miss=False loads in the background, so it cannot be combined with foreground=True")

@@ -402,7 +402,7 @@ class ExchangeRequest(_message.Message):
     def __init__(self, calls: _Optional[_Iterable[_Union[ExchangeCall, _Mapping]]] = ...) -> None: ...
 
 class ExchangeCall(_message.Message):
-    __slots__ = ("id", "timeout_ms", "traceparent", "get", "set", "delete", "invalidate", "touch")
+    __slots__ = ("id", "timeout_ms", "traceparent", "get", "set", "delete", "invalidate", "touch", "batch_get", "sync", "track", "value_bytes_max")
     ID_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
@@ -411,6 +411,10 @@ class ExchangeCall(_message.Message):
     DELETE_FIELD_NUMBER: _ClassVar[int]
     INVALIDATE_FIELD_NUMBER: _ClassVar[int]
     TOUCH_FIELD_NUMBER: _ClassVar[int]
+    BATCH_GET_FIELD_NUMBER: _ClassVar[int]
+    SYNC_FIELD_NUMBER: _ClassVar[int]
+    TRACK_FIELD_NUMBER: _ClassVar[int]
+    VALUE_BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
     id: int
     timeout_ms: int
     traceparent: str
@@ -419,24 +423,54 @@ class ExchangeCall(_message.Message):
     delete: DeleteRequest
     invalidate: InvalidateRequest
     touch: TouchRequest
-    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., traceparent: _Optional[str] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., set: _Optional[_Union[SetRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., invalidate: _Optional[_Union[InvalidateRequest, _Mapping]] = ..., touch: _Optional[_Union[TouchRequest, _Mapping]] = ...) -> None: ...
+    batch_get: BatchGetRequest
+    sync: SyncRequest
+    track: bool
+    value_bytes_max: int
+    def __init__(self, id: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., traceparent: _Optional[str] = ..., get: _Optional[_Union[GetRequest, _Mapping]] = ..., set: _Optional[_Union[SetRequest, _Mapping]] = ..., delete: _Optional[_Union[DeleteRequest, _Mapping]] = ..., invalidate: _Optional[_Union[InvalidateRequest, _Mapping]] = ..., touch: _Optional[_Union[TouchRequest, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetRequest, _Mapping]] = ..., sync: _Optional[_Union[SyncRequest, _Mapping]] = ..., track: bool = ..., value_bytes_max: _Optional[int] = ...) -> None: ...
+
+class SyncRequest(_message.Message):
+    __slots__ = ("read_keys",)
+    READ_KEYS_FIELD_NUMBER: _ClassVar[int]
+    read_keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, read_keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class SyncResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Tracking(_message.Message):
+    __slots__ = ("invalidated", "invalidate_all", "lag_ms", "position")
+    INVALIDATED_FIELD_NUMBER: _ClassVar[int]
+    INVALIDATE_ALL_FIELD_NUMBER: _ClassVar[int]
+    LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    invalidated: _containers.RepeatedScalarFieldContainer[bytes]
+    invalidate_all: bool
+    lag_ms: int
+    position: bytes
+    def __init__(self, invalidated: _Optional[_Iterable[bytes]] = ..., invalidate_all: bool = ..., lag_ms: _Optional[int] = ..., position: _Optional[bytes] = ...) -> None: ...
 
 class ExchangeResponse(_message.Message):
-    __slots__ = ("replies", "replica", "token", "closing", "shard_leaders")
+    __slots__ = ("replies", "replica", "token", "closing", "shard_leaders", "version", "tracking")
     REPLIES_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     CLOSING_FIELD_NUMBER: _ClassVar[int]
     SHARD_LEADERS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    TRACKING_FIELD_NUMBER: _ClassVar[int]
     replies: _containers.RepeatedCompositeFieldContainer[ExchangeReply]
     replica: Replica
     token: bytes
     closing: bool
     shard_leaders: str
-    def __init__(self, replies: _Optional[_Iterable[_Union[ExchangeReply, _Mapping]]] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., closing: bool = ..., shard_leaders: _Optional[str] = ...) -> None: ...
+    version: int
+    tracking: Tracking
+    def __init__(self, replies: _Optional[_Iterable[_Union[ExchangeReply, _Mapping]]] = ..., replica: _Optional[_Union[Replica, _Mapping]] = ..., token: _Optional[bytes] = ..., closing: bool = ..., shard_leaders: _Optional[str] = ..., version: _Optional[int] = ..., tracking: _Optional[_Union[Tracking, _Mapping]] = ...) -> None: ...
 
 class ExchangeReply(_message.Message):
-    __slots__ = ("id", "error", "answer", "get", "set", "delete", "invalidate", "touch", "leader")
+    __slots__ = ("id", "error", "answer", "get", "set", "delete", "invalidate", "touch", "batch_get", "sync", "large", "leader", "keep_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
@@ -445,7 +479,11 @@ class ExchangeReply(_message.Message):
     DELETE_FIELD_NUMBER: _ClassVar[int]
     INVALIDATE_FIELD_NUMBER: _ClassVar[int]
     TOUCH_FIELD_NUMBER: _ClassVar[int]
+    BATCH_GET_FIELD_NUMBER: _ClassVar[int]
+    SYNC_FIELD_NUMBER: _ClassVar[int]
+    LARGE_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
+    KEEP_MS_FIELD_NUMBER: _ClassVar[int]
     id: int
     error: KeyError
     answer: Answer
@@ -454,8 +492,12 @@ class ExchangeReply(_message.Message):
     delete: DeleteResponse
     invalidate: InvalidateResponse
     touch: TouchResponse
+    batch_get: BatchGetResponse
+    sync: SyncResponse
+    large: int
     leader: str
-    def __init__(self, id: _Optional[int] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., set: _Optional[_Union[SetResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., invalidate: _Optional[_Union[InvalidateResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ..., leader: _Optional[str] = ...) -> None: ...
+    keep_ms: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, id: _Optional[int] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ..., answer: _Optional[_Union[Answer, _Mapping]] = ..., get: _Optional[_Union[GetResponse, _Mapping]] = ..., set: _Optional[_Union[SetResponse, _Mapping]] = ..., delete: _Optional[_Union[DeleteResponse, _Mapping]] = ..., invalidate: _Optional[_Union[InvalidateResponse, _Mapping]] = ..., touch: _Optional[_Union[TouchResponse, _Mapping]] = ..., batch_get: _Optional[_Union[BatchGetResponse, _Mapping]] = ..., sync: _Optional[_Union[SyncResponse, _Mapping]] = ..., large: _Optional[int] = ..., leader: _Optional[str] = ..., keep_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CompleteLeaseRequest(_message.Message):
     __slots__ = ("key", "lease_id", "value", "ttl", "expires_at", "stale_while_revalidate", "stale_if_error", "tags", "content_type", "request_id", "not_found", "unstorable_reason", "no_default_stale_window")
