@@ -124,7 +124,8 @@ function consistencyFields({ consistency = "session", onBehind }: ReadOptions) {
   };
 }
 
-export function tags(list: readonly string[] = []): string[] {
+export function tags(list: readonly string[] | undefined): string[] {
+  if (list === undefined) return [];
   check(isArray(list) && list.every((tag) => typeof tag === "string"), "tags", "an array of strings", list);
   return [...list];
 }

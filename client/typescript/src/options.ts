@@ -54,8 +54,9 @@ export const NAMES = {
 export function describeUnknown(call: string, options: object, valid: ReadonlySet<string>): string | undefined {
   if (options === NO_OPTIONS) return undefined;
   checkOptions(options);
-  const unknown = Object.keys(options).filter((name) => !valid.has(name));
-  if (unknown.length === 0) return undefined;
+  let unknown: string[] | undefined;
+  for (const name in options) if (!valid.has(name) && Object.hasOwn(options, name)) (unknown ??= []).push(name);
+  if (!unknown) return undefined;
   const quoted = unknown.map((name) => JSON.stringify(name)).join(" or ");
   return `${call} has no option ${quoted}; its options are ${[...valid].join(", ")}`;
 }

@@ -1,5 +1,6 @@
 /** Gets and batches: from the near cache where it may serve them, and otherwise from the cluster. */
 
+import { performance } from "node:perf_hooks";
 import { HoldfastError } from "./errors";
 import type { NearCache } from "./near";
 import { Token, type SessionToken } from "./token";
@@ -12,6 +13,8 @@ export interface ReadPlan extends Options {
   fields: Buffer | undefined;
   /** Whether the read has `session` consistency. */
   sendsToken: boolean;
+  /** Whether the read is sent again if the cluster refuses the session's token. */
+  survivesRestore: boolean;
 }
 
 /** Keys are in Latin-1. Each read adds its result to its session's token. */
@@ -69,9 +72,15 @@ export class Reads {
   async #send(method: typeof GET, session: SessionToken, keys: string[], plan: ReadPlan): Promise<ReadResponse> {
     const tracker = plan.fields ? undefined : this.near;
     const sentAt = performance.now();
-    const send = (token?: Buffer) =>
-      this.transport.request({ method, body: encodeRead(keys, token, plan.fields), keys, tracker }, plan);
-    const response = await (plan.sendsToken ? session.use(send) : send());
+    const { epoch } = session;
+    const body = encodeRead(keys, plan.sendsToken ? session.bytes : undefined, plan.fields);
+    let response;
+    try {
+      response = await this.transport.request({ method, body, keys, tracker }, plan);
+    } catch (error) {
+      if (!plan.sendsToken || !session.resetIfRefused(error, epoch) || !plan.survivesRestore) throw error;
+      return this.#send(method, session, keys, { ...plan, survivesRestore: false });
+    }
     session.merge(response.token);
     const { lagMs } = response.replica;
     if (lagMs === undefined) return response;

@@ -68,7 +68,7 @@ export class Session {
   ): Promise<{ entries: (types.ReadEntry | HoldfastError)[] } & types.Result> {
     this.#warnUnknown("batchGet", options, NAMES.read);
     convert.check(convert.isArray(keys), "keys", "an array", keys);
-    const names = Array.from(keys, convert.keyName);
+    const names = keys.map(convert.keyName);
     const response = await this.#reads.batchGet(this.#token, names, this.#plan(options, convert.batchFields(options)));
     return withResult({ entries: response.entries }, response);
   }
@@ -185,6 +185,7 @@ export class Session {
       signal,
       timeoutMs,
       failFast: false,
+      survivesRestore: false,
       fields,
       sendsToken,
     };

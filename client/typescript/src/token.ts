@@ -94,15 +94,18 @@ export class SessionToken {
     return true;
   }
 
-  /** Sends a read with the token. After a restore, the cluster refuses it for good, so the session starts afresh. */
-  async use<T>(read: (token: Buffer) => Promise<T>): Promise<T> {
-    const epoch = this.#epoch;
-    try {
-      return await read(this.bytes);
-    } catch (error) {
-      if (hasReason(error, "TOKEN_EPOCH", "TOKEN_AHEAD") && epoch === this.#epoch) this.#clear();
-      throw error;
-    }
+  get epoch(): Uint64 | undefined {
+    return this.#epoch;
+  }
+
+  /**
+   * Takes the error of a read that was sent in `epoch`, and returns whether the cluster has refused the token.
+   * After a restore, it does so for good, so the session starts afresh.
+   */
+  resetIfRefused(error: unknown, epoch: Uint64 | undefined): boolean {
+    const isRefused = hasReason(error, "TOKEN_EPOCH", "TOKEN_AHEAD");
+    if (isRefused && epoch === this.#epoch) this.#clear();
+    return isRefused;
   }
 
   #clear(): void {

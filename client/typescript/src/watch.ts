@@ -139,10 +139,16 @@ export class Watcher implements Watch {
     const firstState = this.#needsFirstState;
     const request = { ...this.#target, firstState, withValues, progressInterval: PROGRESS_INTERVAL };
     const plan = { signal: this.#ended.signal, timeoutMs, need: "leader" as const };
-    const open = (token: Buffer | undefined) => this.#transport.stream(cache.Watch, { ...request, token }, plan);
     // The first state is a read of this session.
     if (firstState && this.#after) this.session.merge(this.#after);
-    this.#stream = await (firstState ? this.session.use(open) : open(this.#position));
+    const { epoch } = this.session;
+    try {
+      const token = firstState ? this.session.bytes : this.#position;
+      this.#stream = await this.#transport.stream(cache.Watch, { ...request, token }, plan);
+    } catch (error) {
+      if (firstState) this.session.resetIfRefused(error, epoch);
+      throw error;
+    }
     if (this.#ended.signal.aborted) this.#stream.cancel();
   }
 }

@@ -1,8 +1,7 @@
-// Drives the TypeScript library's get-or-load, as `driver.py` describes. Arguments: the endpoints.
+// Drives the TypeScript library's reads and get-or-load, as `driver.py` describes. Arguments: the endpoints.
 /* global AbortController, AbortSignal, gc */
 import { Buffer } from "node:buffer";
 import console from "node:console";
-import { performance } from "node:perf_hooks";
 import process from "node:process";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -128,22 +127,6 @@ async function write(client, { key, kind }) {
   return { state: "done" };
 }
 
-/** @type {(client: Client, command: Command) => Promise<object>} */
-async function compare(client, { key, rounds }) {
-  /** @param {() => Promise<unknown>} run */
-  const time = async (run) => {
-    const startedAt = performance.now();
-    for (let count = 0; count < 1000; count++) await run();
-    return (performance.now() - startedAt) / 1000;
-  };
-  const [get, load] = [/** @type {number[]} */ ([]), /** @type {number[]} */ ([])];
-  for (let round = 0; round < rounds; round++) {
-    get.push(await time(() => client.get(key)));
-    load.push(await time(() => client.load(key, () => Promise.reject(new LoaderError()))));
-  }
-  return { get, load };
-}
-
 /** @param {Error} error */
 function describe(error) {
   const cause = error.cause instanceof LoaderError ? "loader" : undefined;
@@ -153,7 +136,7 @@ function describe(error) {
 }
 
 /** @type {Record<string, (client: Client, command: Command) => Promise<object>>} */
-const operations = { write, get, batch, compare };
+const operations = { write, get, batch };
 
 emit("ready", 0);
 for await (const line of createInterface({ input: process.stdin })) {

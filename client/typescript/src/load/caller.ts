@@ -1,7 +1,7 @@
 /** One get-or-load call. */
 
+import { performance } from "node:perf_hooks";
 import * as convert from "../convert";
-import { hasReason } from "../errors";
 import type { ReadPlan, Reads } from "../reads";
 import type { SessionToken } from "../token";
 import type { Options, Transport } from "../transport";
@@ -96,15 +96,10 @@ export class Caller {
   }
 
   /** Sends a Get for the key in the caller's session, with the encoded `fields`. */
-  async get(fields: Buffer | undefined, { need, signal }: Options): Promise<ReadResponse> {
-    const plan: ReadPlan = { need, signal, timeoutMs: this.timeoutMs, failFast: true, fields, sendsToken: true };
-    try {
-      return await this.reads.getRemote(this.session, this.name, plan);
-    } catch (error) {
-      if (!hasReason(error, "TOKEN_EPOCH", "TOKEN_AHEAD")) throw error;
-      // The session has just started afresh.
-      return this.reads.getRemote(this.session, this.name, plan);
-    }
+  get(fields: Buffer | undefined, { need, signal }: Options): Promise<ReadResponse> {
+    const { timeoutMs } = this;
+    const plan: ReadPlan = { need, signal, timeoutMs, failFast: true, survivesRestore: true, fields, sendsToken: true };
+    return this.reads.getRemote(this.session, this.name, plan);
   }
 
   /** Returns the response's result, if this caller can use it. A placeholder is not one. */

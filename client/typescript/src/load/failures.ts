@@ -4,6 +4,7 @@
  */
 
 import { status } from "@grpc/grpc-js";
+import { performance } from "node:perf_hooks";
 import { onAbort } from "../abort";
 import { HoldfastError } from "../errors";
 import type { Timestamp__Output as Timestamp } from "../generated/google/protobuf/Timestamp";

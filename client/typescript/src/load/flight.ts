@@ -4,6 +4,7 @@
  * A caller whose loader has started never starts over, so no loader runs twice for one call.
  */
 
+import { performance } from "node:perf_hooks";
 import { abortable } from "../abort";
 import type { Caller } from "./caller";
 import { outcomeOf, START_OVER, takes, type Ending, type LoaderEnd, type Outcome } from "./outcome";

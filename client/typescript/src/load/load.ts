@@ -1,5 +1,6 @@
 /** The work of one flight: it obtains the key's lease or its value, has the flight load, and ends the lease. */
 
+import { performance } from "node:perf_hooks";
 import { sleep } from "../abort";
 import * as convert from "../convert";
 import { HoldfastError } from "../errors";

@@ -1,5 +1,6 @@
 /** Remembers whether one kind of request has found the cluster unavailable, so that callers need not find out again. */
 
+import { performance } from "node:perf_hooks";
 import { onAbort, sleep } from "../abort";
 import { hasReason, isNodeFault, isUnavailable } from "../errors";
 import type { Transport } from "../transport";

@@ -4,6 +4,7 @@
  * The worker only repeats serialized requests. The main thread learns from its own renewals whether a lease is lost.
  */
 
+import { performance } from "node:perf_hooks";
 import { Worker } from "node:worker_threads";
 import { onAbort } from "../abort";
 import { cache } from "../schema";

@@ -1,6 +1,7 @@
 /** One caller's part in a flight: its wait, and the run of its loader. */
 
 import { AsyncResource } from "node:async_hooks";
+import { performance } from "node:perf_hooks";
 import { onAbort } from "../abort";
 import { deadlineError } from "../errors";
 import type { Caller } from "./caller";

@@ -1,5 +1,7 @@
 /** The monotonic clock stops while the machine is suspended. The wall clock goes on, so their difference reveals that. */
 
+import { performance } from "node:perf_hooks";
+
 /** Allows for the wall clock's resolution. */
 const JUMP_MS = 20;
 

@@ -10,6 +10,8 @@ import { Source } from "./source";
 import { Store, type Item } from "./store";
 
 const SYNCS_PER_MAX_STALENESS = 4;
+/** A node closes a stream that has had no call for 30 seconds. */
+const SYNC_INTERVAL_MS_MAX = 15_000;
 
 /** Keys are in Latin-1, and times come from `now`. */
 export class NearCache implements Tracker {
@@ -28,7 +30,8 @@ export class NearCache implements Tracker {
   }
 
   subscribe(stream: Syncer): Subscription {
-    return new Source(this.#store, this.#clock, stream, this.#maxStalenessMs / SYNCS_PER_MAX_STALENESS);
+    const intervalMs = Math.min(this.#maxStalenessMs / SYNCS_PER_MAX_STALENESS, SYNC_INTERVAL_MS_MAX);
+    return new Source(this.#store, this.#clock, stream, intervalMs);
   }
 
   /** Returns whether `get` would have a result. */

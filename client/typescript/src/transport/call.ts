@@ -8,6 +8,7 @@
  */
 
 import { status } from "@grpc/grpc-js";
+import { performance } from "node:perf_hooks";
 import { onAbort, sleep } from "../abort";
 import { deadlineError, HoldfastError, isNodeFault } from "../errors";
 import { TIMER_DELAY_MS, type Calls, type TimedCall } from "./calls";

@@ -9,6 +9,7 @@ import * as grpc from "@grpc/grpc-js";
 import { lookup } from "node:dns/promises";
 import { setMaxListeners } from "node:events";
 import { isIP, type Socket } from "node:net";
+import { performance } from "node:perf_hooks";
 import { connect, type SecureContext, type TLSSocket } from "node:tls";
 import { MESSAGE_BYTES_MAX } from "../wire/frames";
 
@@ -33,7 +34,7 @@ export class Dialer extends grpc.ChannelCredentials {
   readonly channel: grpc.Channel;
   /** The peer of the latest socket. */
   peer: Peer | undefined;
-  /** Whether a call in progress does. */
+  /** Whether a call in progress keeps the process alive. */
   keepsProcessAlive = true;
   readonly #addresses: readonly string[];
   readonly #security: Security;
@@ -116,7 +117,7 @@ export class Dialer extends grpc.ChannelCredentials {
     this.#closed.signal.throwIfAborted();
     const { remoteAddress: ip = "", remotePort: port = 0 } = socket;
     const host = this.#hosts.get(`${ip} ${port}`) ?? ip;
-    this.peer = { ip, port, host };
+    if (ip) this.peer = { ip, port, host };
     if (!this.#security.tls) return socket;
     return new Promise((resolve, reject) => {
       const secured = startTls(socket, this.#security, host, "h2");

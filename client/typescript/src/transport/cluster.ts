@@ -3,6 +3,7 @@
  * endpoints, and the other members. A call skips failed nodes and probes them, so later calls return to them.
  */
 
+import { performance } from "node:perf_hooks";
 import { sleep } from "../abort";
 import type { HoldfastError } from "../errors";
 import type { Calls } from "./calls";

@@ -1,5 +1,6 @@
 /** Keeps the cluster's members current. Calls trigger each refresh, so an idle client has no stream and no timer. */
 
+import { performance } from "node:perf_hooks";
 import { sleep } from "../abort";
 import { hasReason } from "../errors";
 import type { Member__Output as Member } from "../generated/holdfast/v1/Member";

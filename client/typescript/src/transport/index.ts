@@ -1,6 +1,7 @@
 /** What all sessions of a client share: its nodes, request IDs and background work. */
 
 import { status } from "@grpc/grpc-js";
+import { performance } from "node:perf_hooks";
 import { sleep } from "../abort";
 import { timeout } from "../convert";
 import { closedError, connectionError, HoldfastError } from "../errors";

@@ -1,5 +1,6 @@
 /** One address and its health. The address may be a load balancer's, so each failure leads to a new connection. */
 
+import { performance } from "node:perf_hooks";
 import type { HoldfastError } from "../errors";
 import type { Security } from "./channel";
 import { Connection, type Owner } from "./connection";

@@ -1,6 +1,7 @@
 /** The gRPC channel of a connection. It carries health checks, watches, and the calls that no Exchange stream takes. */
 
 import * as grpc from "@grpc/grpc-js";
+import { performance } from "node:perf_hooks";
 import { onAbort } from "../abort";
 import { connectionError, fromStatus, type HoldfastError } from "../errors";
 import { Dialer, identity, type Security } from "./channel";

@@ -6,6 +6,7 @@
  * instead, and with it a large transfer that has delayed the ping.
  */
 
+import { performance } from "node:perf_hooks";
 import type { Transfer } from "./request";
 
 /** The watchdog counts ticks and not time, so that a blocked event loop does not look like a silent node. */

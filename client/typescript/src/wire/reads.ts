@@ -82,15 +82,19 @@ export function readAnswer(reader: Reader, response: ReadResponse): void {
   while (reader.hasMore) {
     const tag = reader.number();
     if (tag === ((1 << 3) | BYTES)) entry.value = reader.bytes();
-    else if (tag === ((2 << 3) | VARINT)) entry.state = stateName(reader.number());
-    else if (tag === ((3 << 3) | VARINT)) entry.version = reader.number();
-    else if (tag === ((4 << 3) | VARINT)) entry.ageMs = reader.number();
     else if (tag === ((5 << 3) | VARINT)) entry.ttlMs = reader.signed();
-    else if (tag === ((6 << 3) | VARINT)) entry.expiresInMs = reader.number();
-    else if (tag === ((7 << 3) | VARINT)) entry.refreshDue = reader.number() > 0;
-    else if (tag === ((8 << 3) | VARINT)) entry.refreshing = reader.number() > 0;
-    else if (tag === ((9 << 3) | VARINT)) entry.stored = reader.number() > 0;
-    else if (tag === ((11 << 3) | BYTES)) {
+    else if ((tag & 7) === VARINT) {
+      // V8 inlines each such read, so a single one compiles much sooner.
+      const number = reader.number();
+      const field = tag >>> 3;
+      if (field === 2) entry.state = stateName(number);
+      else if (field === 3) entry.version = number;
+      else if (field === 4) entry.ageMs = number;
+      else if (field === 6) entry.expiresInMs = number;
+      else if (field === 7) entry.refreshDue = number > 0;
+      else if (field === 8) entry.refreshing = number > 0;
+      else if (field === 9) entry.stored = number > 0;
+    } else if (tag === ((11 << 3) | BYTES)) {
       response.lastError = v1.LastError.deserialize(reader.bytes());
       entry.lastError = lastError(response.lastError);
     } else if (tag === ((12 << 3) | BYTES)) entry.contentType = lastContentType = reader.string(lastContentType);

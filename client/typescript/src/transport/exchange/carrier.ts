@@ -36,7 +36,7 @@ export class GrpcCarrier implements Carrier {
     const client = new grpc.Client("", this.#dialer, { channelOverride: this.#dialer.channel });
     this.#call = client.makeBidiStreamRequest(cache.Exchange.path, identity, identity);
     this.#call.on("data", (message: Buffer) => receiver.receive(message));
-    this.#call.on("error", ({ message }) => receiver.ended(message)).on("end", () => receiver.ended());
+    this.#call.on("error", ({ message }: Error) => receiver.ended(message)).on("end", () => receiver.ended());
     this.write(PING);
   }
 

@@ -3,6 +3,7 @@
  * Until one of them has answered, the calls are unary, so a proxy that hangs delays none.
  */
 
+import { performance } from "node:perf_hooks";
 import type { Dialer, Security } from "../channel";
 import type { Attempt, Request } from "../request";
 import { GrpcCarrier, type Carrier, type Receiver } from "./carrier";
@@ -10,7 +11,7 @@ import { Stream, type StreamObserver, type StreamOwner } from "./stream";
 import { UpgradeCarrier } from "./upgrade";
 
 const OPEN_TIMEOUT_MS = 3000;
-/** How long after the start of an opening the reads of a near cache wait for it. A unary read cannot be kept. */
+/** How long after the start of an opening the reads of a near cache wait for it, since a unary read cannot be kept. */
 const TRACKED_WAIT_MS = 100;
 /** The least time between two openings. It doubles with each failed upgrade. */
 const REOPEN_MS = 250;
@@ -86,7 +87,7 @@ export class Lane implements StreamOwner {
     if (stream !== this.#current) return;
     this.#current = undefined;
     this.#isUpgraded = false;
-    // A gRPC stream that has worked is replaced at once, however often the upgrade has failed.
+    // A gRPC stream that has worked is replaced soon, however often the upgrade has failed.
     this.#nextOpenAt = Math.min(this.#nextOpenAt, performance.now() + REOPEN_MS);
     if (isNodeFault) this.#nextOpenAt = performance.now() + FAULT_PAUSE_MS;
   }
@@ -101,7 +102,7 @@ export class Lane implements StreamOwner {
   async #open(now: number): Promise<void> {
     const { address } = this.observer;
     const { peer } = this.dialer;
-    if (!this.#current) this.#waiting = new Set();
+    if (this.#failures === 0) this.#waiting = new Set();
     const timer = setTimeout(() => this.#resumeWaiting(), TRACKED_WAIT_MS).unref();
     if (peer && (await this.#try((receiver) => new UpgradeCarrier(address, peer, this.security, receiver)))) {
       this.#isUpgraded = this.isOpen;

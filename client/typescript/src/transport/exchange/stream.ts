@@ -1,5 +1,6 @@
 /** One Exchange stream: it matches replies to calls, and decides what its end means for them. */
 
+import { performance } from "node:perf_hooks";
 import { connectionError, isNodeFault } from "../../errors";
 import { ExchangeResponse, SYNC_FIELD, type OutgoingCall, type Reply } from "../../wire/exchange";
 import { PING } from "../../wire/frames";
