@@ -76,5 +76,7 @@ def test_only_a_full_run_on_an_idle_machine_has_a_page(build, tmp_path):
     for extra in (["--allow-busy"], ["--parts", "idle"], ["--quick", "--baseline", str(build)]):
         assert parse_options(full + extra)[0].page is None
     assert parse_options([*full, "--parts", "idle", "--publish"])[0].page == page
-    with pytest.raises(SystemExit):
-        parse_options([*full, "--loads", "get1", "--publish"])
+    for narrowing in (["--loads", "get1"], ["--languages", "go"], ["--callers", "1"], ["--tls", "on"]):
+        assert parse_options(full + narrowing)[0].page is None
+        with pytest.raises(SystemExit):
+            parse_options([*full, *narrowing, "--publish"])

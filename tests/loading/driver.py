@@ -24,7 +24,6 @@ If it starts with `near-small`, that cache holds at most 65,536 bytes.
 | `get` | `client`, `key` | Starts a plain Get. |
 | `batch` | `client`, `keys` | Starts a batch of Gets. |
 | `collect` | | Collects garbage. |
-| `compare` | `client`, `key`, `rounds` | Times 1,000 Gets, then 1,000 get-or-loads, of a stored key in each round. |
 
 | `event` | Fields besides `id` | Meaning |
 |--|--|--|
@@ -38,7 +37,6 @@ If it starts with `near-small`, that cache holds at most 65,536 bytes.
 | | `results` | For a `batch`: the fields of a `get`'s result for each key, in order. |
 | | `error`, `cause` | `loader`, `failing`, `cancelled`, `deadline` or a message. `cause` may be `loader`. |
 | | `state` | `done` for a write, even if it failed. |
-| | `get`, `load` | The seconds that each round of `compare` took, as two lists. |
 
 After it has noted a result, a driver overwrites the bytes if the language allows that.
 """

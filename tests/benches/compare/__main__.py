@@ -19,13 +19,17 @@ from . import page, trace
 from .comparison import Comparison
 from .parts import DEFAULT_PARTS, PARTS, QUICK_PARTS
 from .parts.calls.rows import ROWS as CALL_ROWS
-from .settings import BASELINE, HOLDFAST, PLAIN, RELEASE, Settings
+from .parts.libraries import application
+from .parts.libraries.rows import CALLERS, LANGUAGES
+from .parts.libraries.rows import ROWS as LIBRARY_ROWS
+from .settings import BASELINE, HOLDFAST, PLAIN, RELEASE, TARGET, Settings
 from .waves.rows import rows
 
 # Keys, rounds and seconds per run.
 DEFAULT_SIZES = (400_000, 3, 2)
 QUICK_SIZES = (50_000, 3, 1)
-GRPC_CLIENT = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/holdfast-target", "client-go/bench")
+GRPC_CLIENT = TARGET / "client-go/bench"
+RUST_APPLICATION = TARGET / "release/examples/bench-application"
 TRACE_HELP = (
     "replay lines of `seconds key`, or of `key` at rate=N a second; also takes ttl=60, warm-up=0, latency=0.2 "
     "(all in seconds) and speed=1; repeat it to replay several files at once"
@@ -45,6 +49,8 @@ def main() -> int:
                 program(name)
             if part.has_grpc_client and not os.access(settings.grpc_client, os.X_OK):
                 raise BenchmarkError(f"{settings.grpc_client} is missing; run `.ci/client-go build-bench`")
+        for language in (settings.languages or LANGUAGES) if "libraries" in parts else ():
+            application.command(language, settings)
     except BenchmarkError as error:
         sys.exit(str(error))
 
@@ -86,13 +92,18 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
     add("--baseline", type=Path, metavar="DIR", help="another build, measured in the same rounds")
     add("--plain", type=Path, metavar="DIR", help="the same build without PGO, measured unless there is a baseline")
     add("--grpc-client", type=Path, default=GRPC_CLIENT, metavar="FILE", help="what `.ci/client-go build-bench` builds")
+    add("--rust-application", type=Path, default=RUST_APPLICATION, metavar="FILE", help="the example bench-application")
     add("--release", type=Path, metavar="DIR", help="a release build of d655ef6, the reference for revalidations")
     add("--quick", action="store_true", help="compare only the two builds, in short runs; needs --baseline")
     add("--parts", nargs="+", choices=PARTS, metavar="PART", help=f"what to run: {', '.join(PARTS)}")
     parts_of = {name: [row.part] for name, row in rows(DEFAULT_SIZES[0]).items()}
     parts_of |= {name: ["calls", "latency"] for name in CALL_ROWS}
+    parts_of |= {name: ["libraries"] for name in LIBRARY_ROWS}
     names = list(parts_of)
     add("--loads", nargs="+", choices=names, metavar="LOAD", help=f"the rows to measure: {', '.join(names)}")
+    add("--languages", nargs="+", choices=LANGUAGES, default=[], help="only these languages of the part libraries")
+    add("--callers", nargs="+", type=int, choices=CALLERS, default=[], help="only its rows with so many callers")
+    add("--tls", nargs="+", choices=["off", "on"], default=[], help="only its rows without or with TLS")
     add("--trace", nargs="+", action="append", default=[], metavar=("FILE", "NAME=N"), help=TRACE_HELP)
     for index, (flag, meaning) in enumerate([("--keys", "keys"), ("--rounds", "rounds"), ("--seconds", "run length")]):
         add(flag, type=count, metavar="N", help=f"{meaning} ({DEFAULT_SIZES[index]}; quick: {QUICK_SIZES[index]})")
@@ -114,8 +125,15 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
         options.parts = options.parts or owners
         if not {*owners, "instructions"} & set(options.parts):
             parser.error(f"--loads selects rows of {', '.join(owners)} and instructions; add one of them to --parts")
-    if options.publish and (options.loads or options.quick or options.allow_busy or not options.page):
-        parser.error("--publish needs --page and whole parts on an idle machine: no --loads, --quick or --allow-busy")
+    if is_narrowed := bool(options.languages or options.callers or options.tls):
+        options.parts = options.parts or ["libraries"]
+        if "libraries" not in options.parts:
+            parser.error("--languages, --callers and --tls select rows of the part libraries; add it to --parts")
+    if options.publish and (options.loads or is_narrowed or options.quick or options.allow_busy or not options.page):
+        parser.error(
+            "--publish needs --page and whole parts on an idle machine: "
+            "no --loads, --languages, --callers, --tls, --quick or --allow-busy"
+        )
     traces = []
     for file, *words in options.trace:
         try:
@@ -141,10 +159,14 @@ def parse_options(arguments: Sequence[str]) -> tuple[argparse.Namespace, Setting
         has_peers=not options.quick,
         directory=options.directory,
         grpc_client=options.grpc_client,
+        rust_application=options.rust_application,
         rounds=options.rounds or rounds,
         seconds=options.seconds or seconds,
         keys=options.keys or keys,
         loads=tuple(options.loads or ()),
+        languages=tuple(options.languages),
+        callers=tuple(options.callers),
+        tls=tuple(choice == "on" for choice in options.tls),
         traces=tuple(traces),
         uses_valkey=any(PARTS[name].uses_valkey for name in options.parts),
     )

@@ -1,5 +1,6 @@
 """What a run measures."""
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -8,6 +9,8 @@ from harness.units import MIB
 
 from .trace import Trace
 
+# Where the scripts of .ci install and build programs.
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or Path.home() / ".cache/holdfast-target")
 HOLDFAST = "Holdfast"
 BASELINE = "Baseline"
 PLAIN = "Without PGO"
@@ -29,11 +32,17 @@ class Settings:
     directory: Path
     # The built `unary_client`.
     grpc_client: Path
+    # The built `applications/rust_client.rs`.
+    rust_application: Path
     rounds: int
     seconds: int
     keys: int
-    # The rows of `waves.rows` and `calls.rows` to measure. If empty, each part runs its default rows.
+    # The rows of `waves.rows`, `calls.rows` and `libraries.rows` to measure. If empty, each part runs its default rows.
     loads: tuple[str, ...]
+    # Each of these narrows the part `libraries`, unless it is empty.
+    languages: tuple[str, ...]
+    callers: tuple[int, ...]
+    tls: tuple[bool, ...]
     traces: tuple[Trace, ...]
     # Whether Valkey or its load tool takes part.
     uses_valkey: bool

@@ -8,6 +8,8 @@ from ..settings import Settings
 from . import atomic, contention, costs, idle, instructions, refresh, shards, startup, storage, throughput
 from .calls import measure as calls
 from .calls import regions
+from .libraries import invalidation
+from .libraries import measure as libraries
 from .origin import outage, saturation, traces, unchanged
 
 
@@ -30,6 +32,8 @@ PARTS = {
     "latency": Part(calls.latency, peers=("nginx", "varnishd"), depends_on_speed=False, uses_valkey=False),
     "regions": Part(regions.run, programs=("cc",), depends_on_speed=False, uses_valkey=False),
     "grpc": Part(costs.grpc, peers=("etcd",), has_grpc_client=True),
+    "libraries": Part(libraries.run, depends_on_speed=False),
+    "invalidation": Part(invalidation.run, depends_on_speed=False),
     "costs": Part(costs.others, programs=("nginx",)),
     "throughput": Part(throughput.in_memory, programs=("wrk",), peers=("nginx",)),
     "instructions": Part(instructions.run, programs=("valgrind", "vgdb", "nginx")),
