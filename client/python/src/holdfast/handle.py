@@ -22,7 +22,7 @@ from .discovery import Discovery, Locality
 from .endpoint import addresses
 from .error import Error
 from .exchange.exchanges import Exchanges
-from .exchange.sent import BRIEF_SECONDS, SMALL, SMALL_BYTES_MAX, Sent
+from .exchange.sent import SMALL, SMALL_BYTES_MAX, TICK_SECONDS, Sent
 from .fork import renew_in_child
 from .loading.sidecar import Sidecar
 from .loading.state import LoadState
@@ -194,13 +194,13 @@ class Handle:
         shared, left = self._shared, timer.left()
         if not shared.uses_exchange:
             return await self._attempts(kind, method, request, timer, key, None)
-        node = shared.routes.ready(kind, key) if left > 2 * BRIEF_SECONDS else None
+        node = shared.routes.ready(kind, key) if left > 2 * TICK_SECONDS else None
         generation = node.generation if node else 0
         sent = shared.exchanges.send(node, lane, method.field, request, left) if node else None
         if node is None or sent is None:
             return await self._attempts(kind, method, request, timer, key, lane)
         try:
-            await sent.wait_briefly()
+            await sent.wait_briefly(left)
             if sent.response is None:
                 begun = Attempt(node, shared.waiting.connection(node), timer.total)
                 begun.generation, begun.timer, begun.sent = generation, copy.copy(timer), sent

@@ -79,8 +79,8 @@ class Exchanges:
             return sent
         if not lane & TRACKED:
             # A connection is not worth opening to a node that may be failing, or for a process's only call.
-            if lane & BULK or attempt.connection.delivered_at > -math.inf:
-                pool.open(lane)
+            if attempt.connection.delivered_at > -math.inf:
+                pool.open(lane, is_for_caller=loop is None)
             return None
         pool.open(lane)
         while pool.is_opening(lane) and attempt.age < attempt.check_interval / 2:
@@ -122,7 +122,7 @@ async def _finish(sent: Sent, attempt: Attempt, is_mutation: bool) -> None:
         while not sent.is_done:
             if attempt.is_cancelled or not (left := attempt.timer.left()):
                 raise status.timed_out(is_mutation)
-            await sent.wait(left)
+            await sent.wait(min(left, sent.poll_seconds))
     finally:
         sent.abandon()
         attempt.use(None)

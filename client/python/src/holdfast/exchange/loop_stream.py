@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from ..waiting import Signal
 from .framing import End
-from .sent import BRIEF_SECONDS, Sent, next_id
+from .sent import TICK_SECONDS, Sent, next_id
 from .stream import MERGED_BYTES_MAX, Stream, StreamCall
 from .wire import IDLE_SECONDS, Wire
 
@@ -24,7 +24,8 @@ class LoopCall(StreamCall):
     #: Ends the brief wait.
     future: asyncio.Future[None]
 
-    def wait_briefly(self) -> asyncio.Future[None]:
+    def wait_briefly(self, timeout: float) -> asyncio.Future[None]:
+        """Waits for one or two ticks."""
         return self.future
 
     def wake(self) -> None:
@@ -68,7 +69,7 @@ class LoopStream(Stream):
         call.future = loop.create_future()
         if not self._has_timer:
             self._has_timer = True
-            loop.call_later(BRIEF_SECONDS, self._end_brief_waits, next_id())
+            loop.call_later(TICK_SECONDS, self._end_brief_waits, next_id())
         return self._begin(call, field, timeout, len(self._wire.unsent))
 
     def is_receiving(self) -> bool:
@@ -97,7 +98,7 @@ class LoopStream(Stream):
             elif isinstance(call, LoopCall) and not call.future.done():
                 call.future.set_result(None)
         if self._has_timer:
-            asyncio.get_running_loop().call_later(BRIEF_SECONDS, self._end_brief_waits, next_id())
+            asyncio.get_running_loop().call_later(TICK_SECONDS, self._end_brief_waits, next_id())
 
     def _write(self, message: bytes) -> None:
         # A lone caller would only lose a turn of the loop by waiting for others.

@@ -30,6 +30,7 @@ _log = logging.getLogger("holdfast")
 
 #: The most connections that belong to one caller or event loop each. Further callers share one.
 _WIRES_MAX = 64
+_OPENINGS_MAX = 16
 #: The seconds before a carrier that has failed is tried again. This doubles with each further failure.
 _RETRY_FIRST = 1.0
 _RETRY_MAX = 60.0
@@ -63,9 +64,10 @@ class Pool:
         self._idle: list[Wire] = []
         #: By the ID of the loop and the lane.
         self._loop_streams: dict[tuple[int, int], LoopStream] = {}
-        #: By lane, as is the next field.
+        #: By lane.
         self._shared: dict[int, ThreadStream] = {}
-        self._openings: dict[int, Timer] = {}
+        #: The connections that threads are opening, by lane and a number.
+        self._openings: dict[tuple[int, int], Timer] = {}
         self._upgrade = _Retry(node.settles_at)
         self._grpc = _Retry(node.settles_at)
         self._can_watch_sockets = True
@@ -109,22 +111,28 @@ class Pool:
         if self._is_closed:
             self.close()
 
-    def open(self, lane: int) -> None:
-        """Starts to open one more connection for the lane, if that may succeed and be of use."""
-        if lane in self._openings or (self._is_intercepted and not lane & TRACKED):
+    def open(self, lane: int, is_for_caller: bool = False) -> None:
+        """Starts to open one more connection for the lane, if that may succeed and be of use.
+
+        :param is_for_caller: The connection will serve one caller at a time, so concurrent callers need several.
+        """
+        slots = range(_OPENINGS_MAX if is_for_caller and self._wires else 1)
+        slot = next(((lane, number) for number in slots if (lane, number) not in self._openings), None)
+        if slot is None or (self._is_intercepted and not lane & TRACKED):
             return
         can_upgrade = self._upgrade.is_due() and not self._is_intercepted
-        is_exclusive = can_upgrade and not lane & TRACKED and self._can_watch_sockets and len(self._wires) < _WIRES_MAX
-        if is_exclusive or (self._lacks_shared(lane) and (can_upgrade or self._grpc.is_due())):
+        has_room = len(self._wires) + len(self._openings) < _WIRES_MAX
+        is_exclusive = can_upgrade and has_room and self._can_watch_sockets and not lane & TRACKED
+        if is_exclusive or (self._lacks_shared(slot) and (can_upgrade or self._grpc.is_due())):
             # A read waits only for the first try. A proxy that hangs would otherwise delay it again at each.
             opening = Timer(0 if self._upgrade.pause or self._grpc.pause else _OPENING_SECONDS)
-            if self._openings.setdefault(lane, opening) is opening:
-                if not start_daemon(self._open, lane, can_upgrade, is_exclusive):
-                    del self._openings[lane]
+            if self._openings.setdefault(slot, opening) is opening:
+                if not start_daemon(self._open, slot, can_upgrade, is_exclusive):
+                    del self._openings[slot]
 
     def is_opening(self, lane: int) -> bool:
         """Returns whether a connection for the lane is expected in a moment."""
-        opening = self._openings.get(lane)
+        opening = self._openings.get((lane, 0))
         return bool(opening and opening.left())
 
     def close(self) -> None:
@@ -147,12 +155,15 @@ class Pool:
             # Only `closing`, the end of the stream or a late reply arrives on an idle connection.
             wire.close()
 
-    def _lacks_shared(self, lane: int) -> bool:
+    def _lacks_shared(self, slot: tuple[int, int]) -> bool:
+        """Returns whether this opening is the one to provide its lane's shared stream."""
+        lane, number = slot
         # Large values that are not kept need no stream. A unary call costs them little more.
         shared = self._shared.get(lane)
-        return lane != BULK and not (shared and shared.is_open)
+        return lane != BULK and not number and not (shared and shared.is_open)
 
-    def _open(self, lane: int, can_upgrade: bool, is_exclusive: bool) -> None:
+    def _open(self, slot: tuple[int, int], can_upgrade: bool, is_exclusive: bool) -> None:
+        lane = slot[0]
         try:
             wire = self._connect() if can_upgrade else None
             if wire and is_exclusive:
@@ -160,14 +171,14 @@ class Pool:
                 self.release(wire)
                 if shared := self._shared.pop(SMALL, None):
                     shared.retire()
-            elif self._lacks_shared(lane):
+            elif self._lacks_shared(slot):
                 stream = SocketStream(self, lane, wire) if wire else self._connect_grpc(lane)
                 if stream and stream.start():
                     self._shared[lane] = stream
             if self._is_closed:
                 self.close()
         finally:
-            del self._openings[lane]
+            del self._openings[slot]
 
     def _connect(self) -> Wire | None:
         try:
@@ -211,5 +222,8 @@ class _Retry:
         return time.monotonic() >= self._due_at
 
     def failed(self) -> None:
+        # Tries that fail together count once.
+        if not self.is_due():
+            return
         self.pause = min(2 * self.pause or _RETRY_FIRST, _RETRY_MAX)
         self._due_at = time.monotonic() + self.pause

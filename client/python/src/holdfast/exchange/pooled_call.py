@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 
-from .sent import BRIEF_SECONDS, BULK, Ping, Sent, encode_call
+from .sent import BULK, TICK_SECONDS, Ping, Sent, encode_call
 from .wire import Wire
 
 if TYPE_CHECKING:
@@ -23,6 +23,7 @@ class PooledCall(Sent):
 
     #: No other call's reply can precede this one's.
     delivered_at = -math.inf
+    poll_seconds = TICK_SECONDS
 
     _pongs = 0
     _is_ping_due = False
@@ -37,16 +38,13 @@ class PooledCall(Sent):
     def line(self) -> PooledCall:
         return self
 
-    async def wait(self, seconds: float = BRIEF_SECONDS) -> None:
-        """Returns after `BRIEF_SECONDS` at most, so that the caller notices the requests of other threads."""
+    async def wait(self, seconds: float) -> None:
         wire = self._wire
         if wire is None:
             return
         if self._is_ping_due:
             self._is_ping_due = False
             wire.write(b"")
-        if seconds > BRIEF_SECONDS:
-            seconds = BRIEF_SECONDS
         until = time.monotonic() + seconds
         while seconds > 0 and wire.wait(seconds):
             if wire.unsent:
@@ -69,10 +67,8 @@ class PooledCall(Sent):
                 return
             seconds = until - time.monotonic()
 
-    wait_briefly = wait
-
     def wake(self) -> None:
-        pass
+        """Does nothing. The caller polls instead, as it does for a ping."""
 
     def abandon(self) -> None:
         wire, self._wire = self._wire, None

@@ -24,8 +24,8 @@ TRACKED = 2
 
 #: Larger requests are unary calls, and larger values are read in a bulk lane.
 SMALL_BYTES_MAX = 128 << 10
-#: A call that is answered within this many seconds needs neither a timer nor a backup.
-BRIEF_SECONDS = 0.02
+#: The precision of waits that have no timer of their own.
+TICK_SECONDS = 0.02
 
 _TIMEOUT_MS_MAX = 2**32 - 1
 _LENGTH_DELIMITED = 2
@@ -81,14 +81,16 @@ class Sent(abc.ABC):
     reply: v1.ExchangeReply | None = None
     #: Set if the stream has ended without a reply.
     end: End | None = None
+    #: The longest `wait` while the call has a backup. A lock cannot wait as long as the longest timeout.
+    poll_seconds = 60.0
 
     @property
     @abc.abstractmethod
     def line(self) -> Line: ...
 
-    @abc.abstractmethod
-    def wait_briefly(self) -> Awaitable[None]:
-        """Waits for one to two times `BRIEF_SECONDS`, as cheaply as possible."""
+    def wait_briefly(self, timeout: float) -> Awaitable[None]:
+        """Waits as cheaply as possible, but not much beyond the time at which the call may need a backup."""
+        return self.wait(timeout / 8 if timeout < 2 else 0.25)
 
     @abc.abstractmethod
     async def wait(self, seconds: float) -> None:

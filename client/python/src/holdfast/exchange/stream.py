@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import math
 import time
-from collections.abc import Awaitable
 from typing import Any, Callable
 
 from google.protobuf.message import Message
@@ -14,7 +13,7 @@ from ..near.tracking import Tracking
 from ..v1 import cache_pb2 as v1
 from ..waiting import Signal
 from .framing import End
-from .sent import BRIEF_SECONDS, Ping, Sent, encode_call, next_id
+from .sent import Ping, Sent, encode_call, next_id
 
 #: Calls are merged into one message up to this size, which keeps it within the limits on calls and keys.
 MERGED_BYTES_MAX = 4 << 10
@@ -22,8 +21,6 @@ MERGED_BYTES_MAX = 4 << 10
 #: Beyond these limits a stream takes no call. The first is also the node's.
 _CALLS_MAX = 4096
 _UNSENT_BYTES_MAX = 4 << 20
-#: A lock cannot wait as long as the longest timeout.
-_WAIT_SECONDS_MAX = 60.0
 
 
 class StreamCall(Sent):
@@ -42,14 +39,11 @@ class StreamCall(Sent):
     def line(self) -> Stream:
         return self._stream
 
-    def wait_briefly(self) -> Awaitable[None]:
-        return self.wait(BRIEF_SECONDS)
-
     async def wait(self, seconds: float) -> None:
         # In this order, a concurrent `wake` either finds the signal or is seen here.
         signal = self._signal = self._stream.new_signal()
         if not self._is_woken:
-            await signal.wait(min(seconds, _WAIT_SECONDS_MAX))
+            await signal.wait(seconds)
 
     def wake(self) -> None:
         self._is_woken = True

@@ -31,15 +31,30 @@ async def read_key(client: Leases, key: bytes, limit: Timer | Seconds | None) ->
             await near.yield_turn(shared.waiting)
         if found := near.look_up(key, client._session):
             return found
-    timer = limit if isinstance(limit, Timer) else Timer(math.inf if limit is None else seconds(limit))
+    timer = limit if isinstance(limit, Timer) else None if limit is None else Timer(seconds(limit))
+    request_timer = Timer(min(timer.left(), shared.timeout) if timer else shared.timeout)
+    outage, is_reachable = shared.loads.reads, False
     try:
-        found = await shared.loads.reads.request(client._impatient(), _getter(key), timer)
+        if outage.is_on:
+            found = await outage.request(client._impatient(), _getter(key), timer or Timer(math.inf))
+        else:
+            try:
+                found = await client._impatient()._get_remote(key, request_timer)
+            except BaseException as error:
+                if not outage.note(error, request_timer):
+                    raise
+                found = None
+            else:
+                outage.is_on = False
     except Error:
         # The lease request reports the error too, unless it was about a session from before a restore.
-        return Unserved(None, True, timer)
-    if found is None:
-        return Unserved(None, False, timer)
-    return found if is_current(found) else Unserved(found.answer, True, timer)
+        found, is_reachable = None, True
+    if found and is_current(found):
+        return found
+    if timer is None:
+        timer = Timer(math.inf)
+        timer.began_at = request_timer.began_at
+    return Unserved(found.answer, True, timer) if found else Unserved(None, is_reachable, timer)
 
 
 def _getter(key: bytes) -> Send[Found]:

@@ -58,22 +58,27 @@ class Outage:
         # The outage may concern only some shards, but a request that needs discarding cannot be cut short.
         return None if discard else await self._send(client, send, min(timer.left(), _PROBE_SECONDS))
 
-    async def _send(self, client: Leases, send: Send[T], timeout: float) -> T | None:
-        sent_at = time.monotonic()
-        try:
-            response = await send(client, timeout)
-        except OUT_OF_REACH as error:
+    def note(self, error: BaseException, timer: Timer) -> bool:
+        """Records how a request with this timer failed. Returns True if its caller must do without the cluster."""
+        if isinstance(error, OUT_OF_REACH):
             _log.warning("the cluster is unreachable: %s", error)
-            if timeout >= _SILENCE_SECONDS:
+            if timer.total >= _SILENCE_SECONDS:
                 # A working cluster can be busy, or behind one session.
                 self._record(not isinstance(error, Overloaded) and error.reason != "BEHIND")
-            return None
-        except Error:
+            return True
+        if isinstance(error, Error):
             self._record(False)
-            raise
-        except BaseException:
-            if time.monotonic() - sent_at >= _SILENCE_SECONDS:
-                self._record(True)
+        elif time.monotonic() - timer.began_at >= _SILENCE_SECONDS:
+            self._record(True)
+        return False
+
+    async def _send(self, client: Leases, send: Send[T], timeout: float) -> T | None:
+        timer = Timer(timeout)
+        try:
+            response = await send(client, timeout)
+        except BaseException as error:
+            if self.note(error, timer):
+                return None
             raise
         self._record(False)
         return response
