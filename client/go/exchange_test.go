@@ -264,7 +264,9 @@ func TestOptionsOfGRPCStillApply(t *testing.T) {
 		streams.Add(1)
 		return open(ctx, desc, conn, method, options...)
 	})
-	client := connect(t, holdfast.Config{Endpoints: shared.endpoints[:1], DialOptions: []grpc.DialOption{count}, NearCache: &holdfast.NearCache{}})
+	client := connect(t, holdfast.Config{
+		Endpoints: shared.endpoints[:1], DialOptions: []grpc.DialOption{count}, NearCache: &holdfast.NearCache{},
+	})
 	check(t, client.Observe(writer.Token()))
 	awaitNear(t, client, key, "v")
 	equal(t, client.Carriers()[0], "grpc")

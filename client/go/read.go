@@ -138,7 +138,8 @@ func (c *Client) BatchGet(ctx context.Context, keys []string, options ...ReadOpt
 		return nil, err
 	}
 	if len(response.Results) != len(request.Keys) {
-		return nil, &Error{Code: codes.Internal, Message: fmt.Sprintf("got %d results for %d keys", len(response.Results), len(request.Keys))}
+		message := fmt.Sprintf("the node sent %d results for %d keys", len(response.Results), len(request.Keys))
+		return nil, &Error{Code: codes.Internal, Message: message}
 	}
 	c.session.observe(response.Token)
 	token, elapsed, remote := tokenOf(response.Token), elapsedSince(terms.start), response.Results
