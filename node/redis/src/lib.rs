@@ -45,12 +45,15 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::discovery::Discovery;
 use self::{
-    cursors::Cursors, peers::RedisPeers, pipeline::Pipeline, restart::RestartGuard,
-    script::Scripts, server::Stats, session::AcknowledgedWrites,
+    cursors::Cursors,
+    peers::RedisPeers,
+    pipeline::Pipeline,
+    restart::RestartGuard,
+    script::Scripts,
+    server::Stats,
+    session::{AcknowledgedWrites, TrackingClients},
 };
 
-/// The Redis version to report. Clients use it to decide which commands to send.
-const REDIS_VERSION: &str = "7.0.15";
 /// The writes in flight of all connections. Further writes wait, because Redis clients do not retry.
 /// This is half of the node's limit, beyond which writes are refused.
 const WRITES_IN_FLIGHT_MAX: usize = 1024;
@@ -71,6 +74,7 @@ pub struct Resp {
     peers: RedisPeers,
     stats: Stats,
     acknowledged: AcknowledgedWrites,
+    tracking_clients: TrackingClients,
     restart: RestartGuard,
     write_slots: Semaphore,
     long_mget_slots: Semaphore,
@@ -105,6 +109,7 @@ impl Resp {
             write_share: ByteBudget::new(replicas.memory_budget().responses / 2),
             stats: Stats::default(),
             acknowledged: AcknowledgedWrites::new(),
+            tracking_clients: TrackingClients::default(),
             restart: RestartGuard::new(replicas),
             write_slots: Semaphore::new(WRITES_IN_FLIGHT_MAX),
             long_mget_slots: Semaphore::new(LONG_MGETS_MAX),
@@ -118,6 +123,7 @@ impl Resp {
         tokio::join!(
             self.restart.run(&self.cache, &self.acknowledged),
             script::sync::run(self),
+            self.tracking_clients.follow_access_rules(&self.operations),
             discovery
         );
     }

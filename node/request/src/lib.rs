@@ -114,6 +114,11 @@ impl Operations {
         self.log.set(logging, rules);
     }
 
+    /// Returns a token that is cancelled when the access rules next change.
+    pub fn until_access_changes(&self) -> CancellationToken {
+        CancellationToken::clone(&self.access_changed.load())
+    }
+
     /// Applies the listeners' timeouts to later requests.
     pub fn allow(&self, limits: holdfast_net::Limits) {
         self.timeouts.store(Arc::new(limits));

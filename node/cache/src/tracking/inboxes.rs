@@ -19,7 +19,7 @@ pub(super) type SubscriberId = u64;
 const INBOX_BYTES_MAX: usize = 1 << 20;
 
 /// The keys that a client must drop.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Invalidations {
     pub keys: Vec<Bytes>,
     /// The client must drop every key. `keys` is then empty.
@@ -112,6 +112,11 @@ impl Inboxes {
             inbox.pending.is_all = true;
             inbox.signal.raise();
         }
+    }
+
+    pub(super) fn peek(&self, id: SubscriberId) -> Invalidations {
+        let inbox = self.inboxes.get(&id);
+        inbox.map(|inbox| inbox.pending.clone()).unwrap_or_default()
     }
 
     pub(super) fn take(&mut self, id: SubscriberId) -> Invalidations {

@@ -369,6 +369,11 @@ impl Subscriber {
         self.signal.poll_raised(context)
     }
 
+    /// Returns a copy of the invalidations, and leaves them to be taken.
+    pub fn peek_invalidations(&self) -> Invalidations {
+        self.tracker.state.lock().inboxes.peek(self.id)
+    }
+
     pub fn take_invalidations(&self) -> Invalidations {
         self.tracker.state.lock().inboxes.take(self.id)
     }

@@ -3,23 +3,36 @@
 
 use bytes::Bytes;
 
-use super::introspection;
+use super::{introspection, tracking};
 use crate::{
-    REDIS_VERSION,
     numbers::integer,
     reply::{CommandError, Protocol, Reply},
     session::Session,
     table,
 };
 
+/// redis-py and Jedis refuse to cache below this version. INFO reports an older one, because applications
+/// decide by that whether hash fields can expire.
+const HELLO_VERSION: &str = "7.4.0";
 const WRONG_PASSWORD: CommandError =
     CommandError::Message("WRONGPASS invalid username-password pair or user is disabled.");
 const INVALID_NAME: CommandError = CommandError::Message(
     "ERR Client names cannot contain spaces, newlines or special characters.",
 );
 const CLIENT_SUBCOMMANDS: &[&str] = &[
-    "GETNAME", "GETREDIR", "HELP", "ID", "INFO", "LIST", "NO-EVICT", "NO-TOUCH", "SETINFO",
+    "CACHING",
+    "GETNAME",
+    "GETREDIR",
+    "HELP",
+    "ID",
+    "INFO",
+    "LIST",
+    "NO-EVICT",
+    "NO-TOUCH",
+    "SETINFO",
     "SETNAME",
+    "TRACKING",
+    "TRACKINGINFO",
 ];
 
 pub(super) fn answer(
@@ -59,6 +72,11 @@ fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, CommandError> 
             CommandError::Message("ERR Protocol version is not an integer or out of range")
         })?;
         protocol = match version {
+            2 if session.tracking.is_some() => {
+                return Err(CommandError::Message(
+                    "ERR Holdfast supports tracking only in RESP3; send CLIENT TRACKING OFF first",
+                ));
+            }
             2 => Protocol::Two,
             3 => Protocol::Three,
             _ => {
@@ -102,7 +120,7 @@ fn hello(session: &mut Session, words: &[Bytes]) -> Result<Reply, CommandError> 
     }
     Ok(Reply::Map(vec![
         ("server", Reply::text("redis")),
-        ("version", Reply::text(REDIS_VERSION)),
+        ("version", Reply::text(HELLO_VERSION)),
         ("proto", Reply::Integer(protocol as i64)),
         ("id", Reply::Integer(session.id.cast_signed())),
         ("mode", Reply::text(session.resp.settings.mode.name())),
@@ -124,7 +142,10 @@ fn client(
         (b"GETNAME", []) if session.name.is_empty() => Ok(Reply::Null),
         (b"GETNAME", []) => Ok(Reply::Bulk(session.name.clone())),
         (b"ID", []) => Ok(Reply::Integer(session.id.cast_signed())),
-        (b"GETREDIR", []) => Ok(Reply::Integer(-1)),
+        (b"TRACKING", [state, options @ ..]) => tracking::switch(session, state, options),
+        (b"CACHING", [choice]) => tracking::caching(session, choice),
+        (b"TRACKINGINFO", []) => Ok(tracking::info(session)),
+        (b"GETREDIR", []) => Ok(Reply::Integer(tracking::redirect_id(session))),
         (b"SETINFO", [attribute, value]) => set_info(session, attribute, value),
         // Other connections may belong to clients with other grants, so LIST omits them.
         (b"INFO", []) | (b"LIST", _) => Ok(Reply::Verbatim(describe(session).into())),
@@ -167,14 +188,16 @@ fn describe(session: &Session) -> String {
         .remote()
         .map(|remote| remote.address.to_string());
     format!(
-        "id={} addr={} name={} age={} idle=0 flags=N db={} sub=0 psub=0 ssub=0 multi=-1 qbuf=0 \
-         qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 events=r cmd=client|info redir=-1 \
+        "id={} addr={} name={} age={} idle=0 flags={} db={} sub=0 psub=0 ssub=0 multi=-1 qbuf=0 \
+         qbuf-free=0 argv-mem=0 obl=0 oll=0 omem=0 tot-mem=0 events=r cmd=client|info redir={} \
          resp={} lib-name={} lib-ver={}\n",
         session.id,
         address.unwrap_or_default(),
         String::from_utf8_lossy(&session.name),
         session.age().as_secs(),
+        if session.tracking.is_some() { 't' } else { 'N' },
         session.database.number(),
+        tracking::redirect_id(session),
         session.protocol as u8,
         String::from_utf8_lossy(&session.library.0),
         String::from_utf8_lossy(&session.library.1),

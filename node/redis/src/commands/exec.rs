@@ -112,6 +112,11 @@ async fn run_plans(
     watches: Vec<v1::TxnCompare>,
     steps: Vec<Step>,
 ) -> Result<Option<Vec<Reply>>, Error> {
+    for step in &steps {
+        if let Step::Plan(plan) = step {
+            session.track(plan.tracked_keys());
+        }
+    }
     let (ops, block) = join(steps);
     let outcome = if watches.is_empty() && !ops.iter().any(TxnOp::is_write) {
         session.read_atomically(ops).await?

@@ -6,6 +6,7 @@ mod immediate;
 mod introspection;
 mod mget;
 mod multi;
+mod tracking;
 
 use bytes::Bytes;
 use holdfast_cache::TxnOp;

@@ -19,14 +19,14 @@ use holdfast_proto::{
 };
 use holdfast_request::GrowingReservation;
 
-use super::{Command, exec::QueuedCommands};
+use super::{Command, exec::QueuedCommands, tracking};
 use crate::{
     input::{SMALL_BYTES, WORD_BYTES},
     numbers,
     plan::{Plan, stored_key},
     reply::{CommandError, Reply},
     script::Step,
-    session::Session,
+    session::{KeyEffect, Session},
     table::{Kind, Spec},
 };
 
@@ -265,6 +265,8 @@ impl Transaction {
             let response = session.inspect(&key, consistency).await?;
             consistency = Consistency::Session;
             session.saw(&response.token);
+            // EXEC would not notice that the client has built on an outdated copy of its own.
+            session.invalidate(&key, KeyEffect::MaybeChanged);
             self.size.add(2, key.len())?;
             self.size.reserve(session).await?;
             let answer = response
@@ -426,6 +428,7 @@ fn step_of(
         }),
         // EXEC unwatches every key anyway.
         (_, "UNWATCH") => Some(Step::Reply(Reply::OK)),
+        (_, "CLIENT") => return tracking::refusal_in_multi(&words[1]).map_or(Ok(None), Err),
         _ => None,
     })
 }

@@ -25,6 +25,7 @@ use crate::{
     Resp,
     input::in_place,
     reply::{Protocol, Reply, blob, length},
+    session::Tracking,
 };
 
 /// A command whose keys are staged.
@@ -87,6 +88,7 @@ impl Pipeline {
             && self.session.database == Database::DEFAULT
             && !self.transaction.is_open()
             && !self.subscriptions.is_active()
+            && (self.session.tracking.as_deref()).is_none_or(Tracking::ignores_reads)
     }
 
     /// Removes the commands that were answered from the input.

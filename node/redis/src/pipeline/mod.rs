@@ -5,6 +5,7 @@
 //! before it and none after it, and commands on the same key take effect in order.
 
 mod hits;
+mod invalidations;
 mod output;
 mod reads;
 mod remote_hits;
@@ -103,6 +104,7 @@ impl Pipeline {
             }
             self.session.begin_pipeline();
             while !self.session.is_closing {
+                self.invalidate_after_replies();
                 let mut space = ReplySpace::default();
                 let has_hits = self.answer_hits(&mut space);
                 let operation = space.take();
@@ -117,10 +119,15 @@ impl Pipeline {
                 if self.begins_with_remote_get() && Box::pin(self.answer_remote_hits()).await? {
                     continue;
                 }
-                match self.next_command() {
-                    Some(Command::Write(write)) => self.run_writes(write).await?,
-                    Some(command) => self.run_unless_write(command).await?,
-                    None => break,
+                let Some(command) = self.next_command() else {
+                    break;
+                };
+                if self.session.tracking.is_some() {
+                    Box::pin(self.begin_tracked(&command)).await;
+                }
+                match command {
+                    Command::Write(write) => self.run_writes(write).await?,
+                    command => self.run_unless_write(command).await?,
                 }
             }
             self.flush().await?;
@@ -130,7 +137,10 @@ impl Pipeline {
                 && tokio::select! {
                     biased;
                     // No command is running, and an incomplete one has had no effect.
-                    _ = should_leave.next() => false,
+                    _ = should_leave.next() => {
+                        Box::pin(self.invalidate_before_closing()).await?;
+                        false
+                    }
                     is_open = self.receive() => is_open,
                 };
             if !is_open {
@@ -139,24 +149,32 @@ impl Pipeline {
         }
     }
 
-    /// Receives more bytes, or a subscriber's messages. Returns false if the connection should close.
+    /// Receives more bytes, or waits for something to push. Returns false if the connection should close.
     async fn receive(&mut self) -> bool {
-        if self.subscriptions.is_active() {
-            return Box::pin(self.receive_as_subscriber()).await;
+        if self.subscriptions.is_active() || self.session.tracking.is_some() {
+            return Box::pin(self.receive_or_push()).await;
         }
         let is_covered = self.transaction.is_overdrawn();
         let is_authenticated = || self.session.is_authenticated();
         self.input.receive(is_authenticated, is_covered).await
     }
 
-    async fn receive_as_subscriber(&mut self) -> bool {
+    async fn receive_or_push(&mut self) -> bool {
+        let is_subscriber = self.subscriptions.is_active();
         // A subscriber is never idle.
-        let _in_flight = self.session.caller.begin_request();
+        let _in_flight = is_subscriber.then(|| self.session.caller.begin_request());
         let is_covered = self.transaction.is_overdrawn();
         let is_authenticated = self.session.is_authenticated();
+        let invalidated = async {
+            match &self.session.tracking {
+                Some(tracking) => tracking.until_invalidated().await,
+                None => std::future::pending().await,
+            }
+        };
         let messages = tokio::select! {
             is_open = self.input.receive(move || is_authenticated, is_covered) => return is_open,
-            messages = self.subscriptions.next_messages() => messages,
+            () = invalidated => return true,
+            messages = self.subscriptions.next_messages(), if is_subscriber => messages,
         };
         let Some(messages) = messages else {
             return false;
@@ -233,6 +251,7 @@ impl Pipeline {
             }
         }
         self.session.release_listing();
+        self.invalidate_before_replies();
         for reply in replies {
             self.reply(&reply);
             drop(reply);
@@ -306,7 +325,7 @@ impl Pipeline {
         Command::of(words, session, &mut self.transaction)
     }
 
-    /// Adds messages for a subscriber, which are arrays. RESP3 marks them as pushed.
+    /// Adds messages that answer no command, which are arrays. RESP3 marks them as pushed.
     fn push(&mut self, messages: &[Reply]) {
         for message in messages {
             let start = self.output.tail().len();

@@ -297,6 +297,8 @@ impl Pipeline {
             self.queued.push_front(next);
             return None;
         }
+        let keys = next.batch_keys().unwrap_or_default();
+        self.session.track_batched(keys);
         Some(next)
     }
 }

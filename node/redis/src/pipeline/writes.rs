@@ -59,6 +59,9 @@ struct EarlyReply {
 impl Pipeline {
     pub(super) async fn run_writes(&mut self, first: Plan) -> io::Result<()> {
         let mut steps = self.collect_steps(first);
+        let joined = steps.iter().skip(1);
+        self.session
+            .track_batched(joined.flat_map(|step| step.plan.tracked_keys()));
         self.flush().await?;
         let mut early = VecDeque::new();
         let reads = |step: &Step| !step.is_write() || step.read_keys() > 0;

@@ -100,6 +100,18 @@ impl Plan {
         self.ops.iter().any(TxnOp::is_write)
     }
 
+    /// Returns the keys of its commands that only read, whose replies a client may keep. For a block, that
+    /// can include the key of a GETSET or the like.
+    pub(crate) fn tracked_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let block = self.reply.block();
+        let has_reads = block.map_or_else(|| !self.is_write(), |block| block.read_keys > 0);
+        let reads = self
+            .ops
+            .iter()
+            .filter(move |op| has_reads && !op.is_write());
+        reads.flat_map(TxnOp::keys)
+    }
+
     /// Returns how many values the reply to a write contains, as that to GETSET contains one.
     pub(crate) fn returned_values(&self) -> usize {
         match self.reply.block() {

@@ -14,7 +14,7 @@ use super::{
     execution::{self, BulkFallback, Execution},
     job::{CatchUp, Job, timed_out},
 };
-use crate::{Resp, reply::Reply};
+use crate::{Resp, reply::Reply, session::KeyEffect};
 
 /// A batch starts no further job after this time, which keeps its turn short.
 const RUN_TIME: Duration = Duration::from_millis(100);
@@ -75,7 +75,10 @@ pub(super) async fn run(resp: &Arc<Resp>, jobs: Vec<Job>, token: &mut Token) -> 
         match &verdict {
             Verdict::Committed => job.finish(replies.map(Some), keys, token.clone()),
             Verdict::WatchFailed => {
-                let watched = job.watches.iter().map(|watch| watch.key.clone()).collect();
+                let watched = job.watches.iter();
+                let watched = watched
+                    .map(|watch| (watch.key.clone(), KeyEffect::Read))
+                    .collect();
                 job.finish(Ok(None), watched, token.clone());
             }
             Verdict::Failed(error) if !must_split => job.fail(error.clone()),

@@ -28,7 +28,11 @@ use super::{
     listing,
     runner::{KeyAccess, Runner},
 };
-use crate::{Resp, WRITES_IN_FLIGHT_MAX, reply::Reply, session::Session};
+use crate::{
+    Resp, WRITES_IN_FLIGHT_MAX,
+    reply::Reply,
+    session::{KeyEffect, Session},
+};
 
 /// The bulk deletes that hold their keys in memory at once.
 const IN_PROGRESS_MAX: usize = 2;
@@ -224,6 +228,7 @@ async fn delete_batch<'a>(session: &mut Session, keys: &'a [Bytes]) -> Vec<(&'a 
                 if aborted == Some(TxnError::Unspecified) {
                     for key in group {
                         session.wrote(key, &written.token);
+                        session.invalidate(key, KeyEffect::MaybeChanged);
                     }
                 } else {
                     failed.push((group, timed_out()));

@@ -1,6 +1,6 @@
 //! Runs one job on a `Speculation`, on a blocking thread.
 
-use std::{collections::HashSet, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use holdfast_cache::{Cache, Speculation, TxnOp};
@@ -14,7 +14,10 @@ use super::{
     lua::Stop,
     runner::{KeyAccess, Runner},
 };
-use crate::reply::Reply;
+use crate::{
+    reply::Reply,
+    session::{KeyEffect, WriteTargets},
+};
 
 /// The longest run of a job. It leaves time to commit within the default deadline.
 const RUN_TIME_MAX: Duration = Duration::from_secs(3);
@@ -26,7 +29,7 @@ pub(super) struct Execution {
     /// After an error, the job has left no write in the speculation.
     pub(super) replies: Result<Vec<Reply>, Error>,
     /// The keys that it read or wrote, in stored form.
-    pub(super) keys: Vec<Bytes>,
+    pub(super) keys: Vec<(Bytes, KeyEffect)>,
     pub(super) fallback: BulkFallback,
     /// It used keys after a listing that may have been outdated, so this run must be discarded.
     pub(super) needs_catch_up: bool,
@@ -51,7 +54,7 @@ struct SpeculativeAccess<'a> {
     token: &'a Token,
     runtime: &'a Handle,
     deadline: Deadline,
-    keys: HashSet<Bytes>,
+    keys: HashMap<Bytes, KeyEffect>,
     /// The job may run as a bulk delete, and has run no other operation than Delete.
     only_deletes: bool,
 }
@@ -72,13 +75,14 @@ pub(super) fn run(
         token: &job.token,
         runtime,
         deadline: deadline.clone(),
-        keys: HashSet::new(),
+        keys: HashMap::new(),
         only_deletes: job.only_script().is_some(),
     };
     let mut runner = Runner::new(job, access, runtime, deadline.clone(), memory_bytes);
     let replies = run_steps(job, &mut runner, memory_bytes).map_err(Error::not_applied);
     if replies.is_err() {
         runner.access.speculation.roll_back(savepoint);
+        runner.access.note_rollback();
     }
     let fallback = match &replies {
         _ if !may_run_in_bulk(&runner) => BulkFallback::Never,
@@ -122,6 +126,7 @@ fn run_steps(
                 Err(Stop::Time) if may_run_in_bulk(runner) => return Err(timed_out()),
                 Err(stop) => {
                     runner.access.speculation.roll_back(savepoint);
+                    runner.access.note_rollback();
                     Reply::error(stop.message(memory_bytes))
                 }
             },
@@ -146,6 +151,14 @@ fn exceeds_one_txn(error: &Error) -> bool {
     [reason::CROSS_SLOT, reason::TOO_LARGE].contains(&error.reason())
 }
 
+impl SpeculativeAccess<'_> {
+    fn note_rollback(&mut self) {
+        for effect in self.keys.values_mut() {
+            *effect = KeyEffect::MaybeChanged.min(*effect);
+        }
+    }
+}
+
 impl KeyAccess for SpeculativeAccess<'_> {
     fn run(&mut self, ops: Vec<TxnOp>) -> Result<Vec<TxnOpResult>, Error> {
         self.only_deletes &= ops.iter().all(|op| matches!(op, TxnOp::Delete(_)));
@@ -154,8 +167,13 @@ impl KeyAccess for SpeculativeAccess<'_> {
             let load = self.speculation.load(&keys, &self.deadline);
             self.runtime.block_on(load)?;
         }
+        let targets = WriteTargets::of_ops(&ops);
         let results = self.speculation.run(ops)?;
-        self.keys.extend(keys);
+        let reads = keys.into_iter().map(|key| (key, KeyEffect::Read));
+        for (key, effect) in reads.chain(targets.after_ops(&results)) {
+            let greatest = self.keys.entry(key).or_insert(effect);
+            *greatest = effect.max(*greatest);
+        }
         Ok(results)
     }
 

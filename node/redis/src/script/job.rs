@@ -26,7 +26,11 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::{listing::ListRequest, source::Script};
-use crate::{plan::Plan, reply::Reply, session::Session};
+use crate::{
+    plan::Plan,
+    reply::Reply,
+    session::{KeyEffect, Session, TrackedReads},
+};
 
 /// The keys of a job that decide its queue and its turn.
 pub(super) const QUEUE_KEYS_MAX: usize = 64;
@@ -47,6 +51,8 @@ pub(super) struct Job {
     /// The session token of its connection. A run on an older state would only conflict.
     pub(super) token: Token,
     pub(super) admission: Admission,
+    /// Set if its client keeps the replies. The commit confirms each read after its key was tracked.
+    pub(super) tracked_reads: Option<Arc<TrackedReads>>,
     pub(super) deadline: Deadline,
     pub(super) control: Arc<JobControl>,
     /// It must commit without other jobs, so that a failure is its own.
@@ -99,7 +105,7 @@ pub(super) enum JobEvent {
     /// Later reads of `keys` must be at least as new as `token`.
     Finished {
         result: JobResult,
-        keys: Vec<Bytes>,
+        keys: Vec<(Bytes, KeyEffect)>,
         token: Token,
         buffers: Option<Arc<Operation>>,
     },
@@ -170,6 +176,7 @@ impl Job {
             steps,
             watches,
             admission: session.admission(),
+            tracked_reads: session.tracked_reads(),
             deadline: session.deadline.clone(),
             control: Arc::default(),
             connection,
@@ -202,10 +209,10 @@ impl Job {
     }
 
     /// Makes the job's next turn cover the keys that it used, which it need not have declared.
-    pub(super) fn expect_keys(&mut self, mut used: Vec<Bytes>) {
+    pub(super) fn expect_keys(&mut self, used: Vec<(Bytes, KeyEffect)>) {
         if !used.is_empty() {
-            used.truncate(QUEUE_KEYS_MAX);
-            self.keys = used;
+            let keys = used.into_iter().map(|(key, _)| key);
+            self.keys = keys.take(QUEUE_KEYS_MAX).collect();
         }
     }
 
@@ -253,7 +260,7 @@ impl Job {
         Operation::start(self.admission.clone(), Method::TXN, Some(timeout)).map(Arc::new)
     }
 
-    pub(super) fn finish(self, result: JobResult, keys: Vec<Bytes>, token: Token) {
+    pub(super) fn finish(self, result: JobResult, keys: Vec<(Bytes, KeyEffect)>, token: Token) {
         // This fails only if the connection has stopped waiting.
         let _ = self.connection.try_send(JobEvent::Finished {
             result,

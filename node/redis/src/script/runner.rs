@@ -107,6 +107,9 @@ impl<'a, A: KeyAccess> Runner<'a, A> {
         let mut results = Vec::new();
         if !plan.ops.is_empty() {
             TxnOp::authorize_all(&plan.ops, &self.job.admission)?;
+            if let Some(reads) = &self.job.tracked_reads {
+                plan.tracked_keys().for_each(|key| reads.track(key));
+            }
             results = self.access.run(plan.ops)?;
         }
         Ok(plan.reply.format(&results, self.access.now()))

@@ -38,8 +38,9 @@ pub(super) async fn run(
                 if let Some(operation) = buffers {
                     session.keep_buffers(operation);
                 }
-                for key in &keys {
+                for (key, effect) in &keys {
                     session.wrote(key, &token);
+                    session.invalidate(key, *effect);
                 }
                 return result;
             }

@@ -15,7 +15,7 @@ use crate::{
     session::Session,
 };
 
-/// The Redis version to report. Clients use it to decide which commands to send.
+/// The Redis version that INFO reports. Clients use it to decide which commands to send.
 pub(crate) const VERSION: &str = "7.0.15";
 /// The bytes that quotas charge to an entry besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
@@ -125,6 +125,7 @@ async fn memory_usage(
     if name.is_empty() || key.len() > KEY_BYTES_MAX || Database::split(&key).0 != session.database {
         return Ok(Reply::Null);
     }
+    session.track([&key]);
     let value = session.look(&key).await?.value;
     Ok(value.map_or(Reply::Null, |value| {
         Reply::count(key.len() + value.len() + ENTRY_OVERHEAD_BYTES)

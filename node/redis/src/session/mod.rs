@@ -3,7 +3,9 @@
 
 mod acknowledged;
 mod buffers;
+mod effects;
 mod reads;
+mod tracking;
 mod writes;
 
 use std::{
@@ -28,7 +30,13 @@ use holdfast_request::{
 };
 use holdfast_telemetry::methods::Method;
 
-pub(crate) use self::{acknowledged::AcknowledgedWrites, buffers::WriteQueue, reads::ReadReply};
+pub(crate) use self::{
+    acknowledged::AcknowledgedWrites,
+    buffers::WriteQueue,
+    effects::{KeyEffect, WriteTargets},
+    reads::ReadReply,
+    tracking::{TrackedReads, Tracking, TrackingClients, TrackingMode},
+};
 use crate::{
     Resp,
     reply::{CommandError, Protocol},
@@ -51,6 +59,8 @@ pub(crate) struct Session {
     pub(crate) id: u64,
     /// The client has sent READONLY, and so reads from replicas on purpose.
     pub(crate) is_readonly: bool,
+    /// Set by CLIENT TRACKING ON. The protocol is then RESP3.
+    pub(crate) tracking: Option<Box<Tracking>>,
     /// Monotonic time.
     opened: Duration,
     /// Covers the connection's reads and writes.
@@ -94,6 +104,7 @@ impl Session {
             library: (Bytes::new(), Bytes::new()),
             id: IDS.fetch_add(1, Ordering::Relaxed),
             is_readonly: false,
+            tracking: None,
             token: Token::default(),
             read_from: None,
             covered_writes: 0,
@@ -118,6 +129,7 @@ impl Session {
             client: self.client.clone(),
             name: self.name.clone(),
             library: self.library.clone(),
+            tracking: None,
             read_from: Some(token.clone()),
             token,
             read_token: self.read_token.clone(),
@@ -147,6 +159,7 @@ impl Session {
         self.client = ClientSession::new(Some(self.caller.clone()), None);
         self.name = Bytes::new();
         self.is_readonly = false;
+        self.tracking = None;
         self.token = Token::default();
         self.covered_writes = 0;
         self.begin_pipeline();
@@ -187,6 +200,9 @@ impl Session {
             .admission(&self.resp.operations)
             .charge(Method::GET)?;
         self.client = client;
+        if let Some(tracking) = &self.tracking {
+            tracking.invalidate_all();
+        }
         Ok(())
     }
 
@@ -272,6 +288,7 @@ impl Session {
         self.token.merge(&token);
         self.resp.acknowledged.record_all(&token);
         self.unsaved = self.unsaved.max(self.resp.restart.record(None, &token));
+        self.resp.tracking_clients.invalidate_all();
     }
 
     /// Waits until the connection's writes would survive a restart. Call it before their replies.

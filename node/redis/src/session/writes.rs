@@ -14,7 +14,7 @@ use holdfast_proto::{
     reason, v1,
 };
 
-use super::{Session, WriteQueue};
+use super::{Session, WriteQueue, WriteTargets};
 use crate::{
     WRITES_IN_FLIGHT_MAX,
     plan::{Plan, PlanReply},
@@ -182,13 +182,18 @@ impl Session {
                 queue.pop_front_if(|(_, next)| batch.has_room(next, timeout))
         {
             let keys = WrittenKeys::of(&mutation);
+            let targets = WriteTargets::of_mutation(&mutation);
             match batch.push(&admission, mutation, timeout) {
-                Ok(()) => sent.push((command, keys)),
+                Ok(()) => sent.push((command, keys, targets)),
                 Err(error) => results[command].add(Err(error)),
             }
         }
-        for ((command, keys), result) in sent.into_iter().zip(batch.commit(&resp.cache).await) {
+        let committed = batch.commit(&resp.cache).await;
+        for ((command, keys, targets), result) in sent.into_iter().zip(committed) {
             self.note_result(&keys, &result);
+            for (key, effect) in targets.after_mutation(result.as_ref().ok()) {
+                self.invalidate(&key, effect);
+            }
             results[command].add(result);
         }
         if !self.has_stalled {
