@@ -2,7 +2,8 @@
 
 HOLDFAST_BIN names the directory that holds `holdfastd`, and the tests use a follower of a new three-node cluster.
 With HOLDFAST_CONTROL=redis-server they use a new Redis instead, which shows that the tests themselves are right.
-The tests share that server, so each uses keys of its own. Those of cluster mode start a Holdfast cluster each.
+The tests share that server, so each uses keys of its own. Those of cluster mode start a Holdfast cluster each,
+and those of client-side caching always use Holdfast.
 """
 
 import json
@@ -37,7 +38,7 @@ class PlacedCluster:
     def wait_until_placed(self) -> None:
         deadline = time.monotonic() + MOVES_TIMEOUT_SECONDS
         while True:
-            shards = json.loads(self._holdfast("cluster", "status", "-o", "json"))["per_shard"][1:]
+            shards = json.loads(_holdfast(self.nodes[0], "cluster", "status", "-o", "json"))["per_shard"][1:]
             if shards and all(it["leader"] and len(it["voters"]) == 3 and not it.get("move") for it in shards):
                 return
             assert time.monotonic() < deadline, f"the shards were not placed: {shards}"
@@ -46,11 +47,19 @@ class PlacedCluster:
     def remove_master(self) -> None:
         """Removes the node that leads the most shards, and returns once its replicas have moved."""
         busiest = max(self.nodes[1:], key=lambda node: node.metric("is_leader"))
-        self._holdfast("member", "remove", busiest.name, "--within", f"{MOVES_TIMEOUT_SECONDS}s")
+        _holdfast(self.nodes[0], "member", "remove", busiest.name, "--within", f"{MOVES_TIMEOUT_SECONDS}s")
 
-    def _holdfast(self, *arguments: str) -> str:
-        command = [under_test("holdfast"), "--endpoints", f"127.0.0.1:{self.nodes[0].client_port}", *arguments]
-        return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True)
+
+@dataclass(frozen=True)
+class SharedCluster:
+    """The three nodes that most tests use. `follower` is the one behind `port`."""
+
+    follower: Node
+    others: Sequence[Node]
+
+    def change_leader(self) -> None:
+        successor = next(node for node in self.others if not node.metric("is_leader"))
+        _holdfast(self.follower, "cluster", "transfer-leader", successor.name)
 
 
 @pytest.fixture
@@ -65,9 +74,19 @@ def placed(tmp_path: Path) -> Iterator[PlacedCluster]:
 
 
 @pytest.fixture(scope="session")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    directory = tmp_path_factory.mktemp("server")
-    yield from _redis(CONTROL, directory) if CONTROL else _follower(directory)
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]:
+    with cluster(under_test(), tmp_path_factory.mktemp("cluster"), {}, nodes=3) as nodes:
+        follower = next(node for node in nodes if not node.metric("is_leader"))
+        yield SharedCluster(follower, [node for node in nodes if node is not follower])
+
+
+@pytest.fixture(scope="session")
+def port(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    if CONTROL:
+        with valkey.running(CONTROL, tmp_path_factory.mktemp("server")) as redis:
+            yield redis.port
+    else:
+        yield request.getfixturevalue("shared").follower.resp_port
 
 
 @pytest.fixture
@@ -98,11 +117,6 @@ def run_suite(port: int) -> Callable[..., None]:
     return run
 
 
-def _follower(directory: Path) -> Iterator[int]:
-    with cluster(under_test(), directory, {}, nodes=3) as nodes:
-        yield next(node for node in nodes if not node.metric("is_leader")).resp_port
-
-
-def _redis(program: str, directory: Path) -> Iterator[int]:
-    with valkey.running(program, directory) as redis:
-        yield redis.port
+def _holdfast(node: Node, *arguments: str) -> str:
+    command = [under_test("holdfast"), "--endpoints", f"127.0.0.1:{node.client_port}", *arguments]
+    return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True)

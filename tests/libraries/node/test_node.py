@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from conftest import PlacedCluster
+    from conftest import PlacedCluster, SharedCluster
 
 
 @pytest.mark.parametrize("library", ["ioredis", "node-redis", "keyv", "connect-redis"])
@@ -28,3 +28,18 @@ def test_ioredis_cluster_works_while_replicas_move(placed: "PlacedCluster") -> N
             assert load.communicate(timeout=120)[0] == "passed\n"
         finally:
             load.kill()
+
+
+def test_node_redis_caches_across_nodes_and_a_leader_change(shared: "SharedCluster") -> None:
+    command = ["node", str(Path(__file__).with_name("node-redis-caching.cjs"))]
+    ports = {"TEST_PORT": str(shared.follower.resp_port), "OTHER_PORT": str(shared.others[0].resp_port)}
+    with subprocess.Popen(
+        command, env=os.environ | ports, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as client:
+        try:
+            assert client.stdout
+            assert client.stdout.readline() == "cached\n"
+            shared.change_leader()
+            assert client.communicate(timeout=120)[0] == "passed\n"
+        finally:
+            client.kill()
