@@ -18,7 +18,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .max_staleness(Duration::from_secs(1))
         .start();
 
-    // Reads go to the cluster until the watch has started.
+    // The first read goes to the cluster.
     while !flags.get("flag/checkout").await?.is_near {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -5,9 +5,10 @@ use std::{sync::Arc, time::Duration};
 use holdfast_proto::limits::DEADLINE_DEFAULT;
 
 use crate::{
-    Client, Follow, InvalidEndpoint, Tls,
+    Client, Follow, InvalidEndpoint, NearCacheOptions, Tls,
     client::ClientInner,
     members::Members,
+    near::NearStore,
     ops::load::LoadState,
     request_id::RequestIds,
     transport::{
@@ -40,6 +41,7 @@ pub struct Builder {
     here: Locality,
     hedging: bool,
     lag_max: Option<Duration>,
+    near_cache: Option<NearCacheOptions>,
     tls: Option<Tls>,
     token: Option<String>,
     trace_parent: Option<TraceParent>,
@@ -69,6 +71,7 @@ impl Builder {
             here: Locality::default(),
             hedging: true,
             lag_max: None,
+            near_cache: None,
             tls: None,
             token: None,
             trace_parent: None,
@@ -185,6 +188,37 @@ impl Builder {
         self
     }
 
+    /// Keeps the results of [`get`](Client::get), [`batch_get`](Client::batch_get) and
+    /// [`load`](Client::load) in this process, for all sessions of the client. Off by default.
+    ///
+    /// The node that served a key reports its next change. A session reads its own writes, and a value
+    /// is never served past its TTL. Another client's write can go unseen for as long as
+    /// [`Answer::verified_within`](crate::Answer::verified_within) says, which is at most
+    /// [`max_staleness`](NearCacheOptions::max_staleness) when the key is looked up. Without that
+    /// proof, the read goes to the cluster.
+    ///
+    /// A read with another consistency, or with `token`, `max_age`, `no_cache`, `only_if_cached` or
+    /// `if_version_not`, always goes to the cluster. A local result has the token of the read that
+    /// fetched it, which may be too old to start a watch.
+    ///
+    /// ```no_run
+    /// use holdfast_client::{Client, NearCacheOptions};
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let client = Client::builder()
+    ///     .endpoints(["127.0.0.1:7400"])
+    ///     .near_cache(NearCacheOptions::new().max_bytes(16 << 20))
+    ///     .build()?;
+    /// let flag = client.get("flag/checkout").await?.answer;
+    /// println!("local: {}, current within {:?}", flag.is_near, flag.verified_within);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn near_cache(mut self, options: NearCacheOptions) -> Self {
+        self.near_cache = Some(options);
+        self
+    }
+
     /// Sets a callback that links the nodes' spans to the caller's trace. It is called before each
     /// attempt, inside a `node.ask` span, and returns the W3C `traceparent`.
     ///
@@ -230,6 +264,7 @@ impl Builder {
             mutations: RequestIds::new(),
             loads: LoadState::default(),
             members: Members::default(),
+            near: self.near_cache.map(NearStore::new).map(Arc::new),
             timeout: self.timeout,
             retry_policy: RetryPolicy {
                 retries: self.retries,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use holdfast_proto::{
-    InvalidToken, Revision, Scope, ShardId, Token,
+    InvalidToken, Scope, Token,
     v1::{TxnRequest, delete_request, invalidate_request, refresh_request, watch_request},
 };
 use tonic::{Request, Response, Status};
@@ -14,11 +14,12 @@ use crate::{
     AtomicGet, BatchGet, Builder, Cluster, Delete, Error, Get, Incr, Inspect, Invalidate, Member,
     Refresh, Scan, Set, Touch, Txn, Upstreams, Value, Watch,
     members::Members,
+    near::NearStore,
     ops::load::{Flights, LoadState},
     request_id::RequestIds,
     session::Session,
     transport::{
-        call::{Call, FromReplica, InFlightRead, RetryPolicy},
+        call::{Call, FromReplica, RetryPolicy},
         connection::Connection,
         deadline::Deadline,
         retry::CallKind,
@@ -37,7 +38,7 @@ const IMPATIENT_RETRIES: u32 = 3;
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<ClientInner>,
-    session: Arc<Session>,
+    pub(crate) session: Arc<Session>,
     is_impatient: bool,
 }
 
@@ -50,6 +51,7 @@ pub(crate) struct ClientInner {
     pub(crate) mutations: RequestIds,
     pub(crate) loads: LoadState,
     pub(crate) members: Members,
+    pub(crate) near: Option<Arc<NearStore>>,
     pub(crate) timeout: Duration,
     pub(crate) retry_policy: RetryPolicy,
     pub(crate) request_ids: bool,
@@ -226,6 +228,7 @@ impl Client {
             mutations: RequestIds::new(),
             loads: LoadState::default(),
             members: Members::default(),
+            near: None,
             timeout: self.shared.timeout,
             retry_policy: RetryPolicy {
                 retries: 0,
@@ -331,10 +334,6 @@ impl Client {
         self.session.see_message(token);
     }
 
-    pub(crate) fn has_seen_beyond(&self, shard: ShardId, revision: Revision) -> bool {
-        self.session.has_seen_beyond(shard, revision)
-    }
-
     /// Discards the session token if it belongs to `epoch`.
     pub(crate) fn forget_epoch(&self, epoch: u64) {
         self.session.forget_epoch(epoch);
@@ -399,26 +398,12 @@ impl Client {
         self.call(kind, self.deadline(None), attempt).await
     }
 
-    /// Runs a read that any replica can serve from memory, starting at a holder of the key's shard.
-    pub(crate) async fn read<T, F, S>(
-        &self,
-        key: Option<&[u8]>,
-        deadline: Deadline,
-        begun: Option<InFlightRead<T>>,
-        send: F,
-    ) -> Result<T, Error>
-    where
-        T: FromReplica,
-        F: Fn(Connection, Duration) -> S,
-        S: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.begin(CallKind::Read, deadline)
-            .with_key(key)
-            .read(begun, send)
-            .await
+    /// Prepares a read that any replica can serve from memory, starting at a holder of the key's shard.
+    pub(crate) fn begin_read<'a>(&'a self, key: Option<&'a [u8]>, deadline: Deadline) -> Call<'a> {
+        self.begin(CallKind::Read, deadline).with_key(key)
     }
 
-    /// Like [`Self::read`], for a unary call that sends the same message in every attempt.
+    /// Runs a unary read that sends the same message in every attempt.
     pub(crate) async fn read_unary<M, T, F, S>(
         &self,
         key: Option<&[u8]>,
@@ -433,7 +418,8 @@ impl Client {
         S: Future<Output = Result<Response<T>, Status>>,
     {
         let attempt = |wire: Connection, left: Duration| send(wire, timed(message.clone(), left));
-        self.read(key, self.deadline(timeout), None, attempt).await
+        let read = self.begin_read(key, self.deadline(timeout));
+        read.read(None, attempt).await
     }
 
     fn begin(&self, kind: CallKind, deadline: Deadline) -> Call<'_> {

@@ -72,6 +72,11 @@
 //! # }
 //! ```
 //!
+//! # Near cache
+//!
+//! With [`Builder::near_cache`], the client keeps what it reads in this process until a node reports a
+//! change. A [`NearCache`] does the same for one prefix, and also serves its keys in an outage.
+//!
 //! # Errors
 //!
 //! An [`Error`] reports whether a retry may succeed, and whether a failed mutation may have been
@@ -136,7 +141,7 @@ pub use client::Client;
 pub use error::{Applied, Context, Error};
 pub use holdfast_proto::{InvalidToken, Revision, Scope, Token};
 pub use members::Member;
-pub use near::{NearAnswer, NearCache, NearCacheBuilder};
+pub use near::{NearAnswer, NearCache, NearCacheBuilder, NearCacheOptions};
 #[cfg(feature = "json")]
 pub use ops::json::GetJson;
 #[cfg(feature = "tower")]

@@ -1,14 +1,45 @@
 //! Tracks the revisions that one session has seen, as the token that its reads carry.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, AtomicUsize, Ordering},
+};
 
 use bytes::Bytes;
-use holdfast_proto::{Revision, ShardId, Token};
-use parking_lot::Mutex;
+use holdfast_proto::Token;
+use parking_lot::{Mutex, RwLock};
+
+/// The streams whose positions a session can remember at once.
+const STREAMS_REMEMBERED: usize = 8;
 
 /// One user's view of the cluster, which never moves backwards.
+///
+/// A near hit must not take the lock, so the session remembers the results of the two checks that a hit
+/// needs. Both are written only under the lock.
 #[derive(Default)]
-pub(crate) struct Session(Mutex<SessionState>);
+pub(crate) struct Session {
+    state: Mutex<SessionState>,
+    /// The IDs of stream positions that have reached the token. A change of the token clears them.
+    reached_by: [AtomicU64; STREAMS_REMEMBERED],
+    /// Marks the shared tokens that the session has seen. 0 until there is one, and after a reset.
+    id: AtomicU64,
+}
+
+/// How far the entries of a near cache's stream reflect each shard.
+pub(crate) struct StreamPosition {
+    token: RwLock<Token>,
+    /// Changes with the token.
+    id: AtomicU64,
+    /// The stream's index in `Session::reached_by`.
+    index: usize,
+}
+
+/// The token of a response that is served many times.
+pub(crate) struct SharedToken {
+    token: Token,
+    /// The ID of the last session that has seen it.
+    seen_by: AtomicU64,
+}
 
 #[derive(Default)]
 struct SessionState {
@@ -21,12 +52,12 @@ struct SessionState {
 
 impl Session {
     pub(crate) fn token(&self) -> Token {
-        self.0.lock().token.clone()
+        self.state.lock().token.clone()
     }
 
     /// Returns the token encoded for a read, or no bytes if it is empty.
     pub(crate) fn encoded(&self) -> Bytes {
-        let SessionState { token, encoded, .. } = &mut *self.0.lock();
+        let SessionState { token, encoded, .. } = &mut *self.state.lock();
         if token.is_empty() {
             Bytes::new()
         } else {
@@ -36,47 +67,127 @@ impl Session {
         }
     }
 
-    /// Returns true if the session has seen a later revision of the shard.
-    pub(crate) fn has_seen_beyond(&self, shard: ShardId, revision: Revision) -> bool {
-        self.0.lock().token.revision(shard) > revision
+    /// Returns true if the position has reached the session's revision in each shard that it names.
+    #[inline]
+    pub(crate) fn is_reached_by(&self, position: &StreamPosition) -> bool {
+        let known = &self.reached_by[position.index];
+        if known.load(Ordering::Acquire) == position.id.load(Ordering::Acquire) {
+            return true;
+        }
+        let own = &self.state.lock().token;
+        let reached = position.token.read();
+        let has_reached = |(shard, revision)| revision >= own.revision(shard);
+        let is_reached =
+            own.is_empty() || (own.epoch() == reached.epoch() && reached.seen().all(has_reached));
+        if is_reached {
+            known.store(position.id.load(Ordering::Acquire), Ordering::Release);
+        }
+        is_reached
     }
 
     pub(crate) fn see(&self, token: &Token) {
-        self.0.lock().see(token);
+        self.merge(&mut self.state.lock(), token);
     }
 
     /// Like `see`, for the token that the replies of one Exchange message share. It is merged once.
     pub(crate) fn see_message(&self, token: &Arc<Token>) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let last = state.last_message.as_ref();
         if last.is_none_or(|last| !Arc::ptr_eq(last, token)) {
-            state.see(token);
+            self.merge(&mut state, token);
             state.last_message = Some(token.clone());
         }
+    }
+
+    /// Like `see`, but without the lock if this session was the last to see the token.
+    #[inline]
+    pub(crate) fn see_shared(&self, shared: &SharedToken) {
+        if shared.seen_by.load(Ordering::Acquire) == self.id.load(Ordering::Acquire) {
+            return;
+        }
+        let mut state = self.state.lock();
+        self.merge(&mut state, &shared.token);
+        if self.id.load(Ordering::Acquire) == 0 {
+            self.id.store(unique_id(), Ordering::Release);
+        }
+        let id = self.id.load(Ordering::Acquire);
+        shared.seen_by.store(id, Ordering::Release);
     }
 
     /// Discards a token from before a restore, whose revisions no longer exist. A token that has
     /// since moved to another epoch is kept.
     pub(crate) fn forget_epoch(&self, epoch: u64) {
-        let mut seen = self.0.lock();
+        let mut seen = self.state.lock();
         if seen.token.epoch() == epoch {
             *seen = SessionState::default();
+            self.id.store(0, Ordering::Release);
+        }
+    }
+
+    fn merge(&self, state: &mut SessionState, token: &Token) {
+        if state.see(token) {
+            for known in &self.reached_by {
+                known.store(0, Ordering::Release);
+            }
         }
     }
 }
 
+impl StreamPosition {
+    pub(crate) fn replace(&self, token: Token) {
+        let mut current = self.token.write();
+        if *current != token {
+            *current = token;
+            self.id.store(unique_id(), Ordering::Release);
+        }
+    }
+}
+
+impl Default for StreamPosition {
+    fn default() -> Self {
+        static STREAMS: AtomicUsize = AtomicUsize::new(0);
+        Self {
+            token: RwLock::default(),
+            id: AtomicU64::new(unique_id()),
+            index: STREAMS.fetch_add(1, Ordering::Relaxed) % STREAMS_REMEMBERED,
+        }
+    }
+}
+
+impl SharedToken {
+    pub(crate) fn new(token: Token) -> Self {
+        Self {
+            token,
+            seen_by: AtomicU64::new(u64::MAX),
+        }
+    }
+
+    pub(crate) fn get(&self) -> &Token {
+        &self.token
+    }
+}
+
 impl SessionState {
-    fn see(&mut self, token: &Token) {
+    /// Returns whether the session's token may have changed.
+    fn see(&mut self, token: &Token) -> bool {
         let moves_watch_start = token.seen().any(|(shard, _)| {
             let furthest = token.furthest_read(shard);
             let known = self.token.furthest_read(shard);
             furthest > known.max(self.token.revision(shard)) || token.watch_start(shard) < furthest
         });
-        if moves_watch_start || !self.token.covers(token) {
+        let is_news = moves_watch_start || !self.token.covers(token);
+        if is_news {
             self.token.merge(token);
             self.encoded = None;
         }
+        is_news
     }
+}
+
+/// Returns a number above 0 that this process has not used before.
+fn unique_id() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(1);
+    NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 #[cfg(test)]

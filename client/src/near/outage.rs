@@ -38,11 +38,11 @@ impl OutageState {
             .send_if_modified(|outage| outage.take().is_some());
     }
 
-    /// Ends an outage that a probe disproves. Only a bounded probe shows that a node is current.
-    pub(super) fn probe_succeeded(&self, is_bounded: bool) {
+    /// Ends an outage that a probe disproves. A failed read is disproved only by a current replica.
+    pub(super) fn probe_succeeded(&self, is_current: bool) {
         self.current.send_if_modified(|current| {
             current
-                .take_if(|outage| is_bounded || outage.evidence == Evidence::FailedProbes)
+                .take_if(|outage| is_current || outage.evidence == Evidence::FailedProbes)
                 .is_some()
         });
     }

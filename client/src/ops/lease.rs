@@ -190,11 +190,11 @@ impl GetLease {
         };
         let key = Some(&request.key[..]);
         let response = client.call_leader(kind(mutation.as_ref()), key, deadline, |wire, left| {
-            wire.get(request.clone(), left)
+            wire.get(request.clone(), None, left)
         });
         let mut response = client.reset_session_if_rejected(token, response.await)?;
         let lease = response.lease.take();
-        let found = Found::from_wire(response)?;
+        let found = Found::from_wire(response, deadline.began())?;
         client.see(&found.token);
         let maker = match lease {
             None => Maker::Nobody,
@@ -279,7 +279,7 @@ impl Lease {
                 let deadline = client.deadline(Some(interval));
                 let renewal =
                     client.call_leader(CallKind::IdempotentWrite, key, deadline, |wire, left| {
-                        wire.get(request.clone(), left)
+                        wire.get(request.clone(), None, left)
                     });
                 let lease = renewal.await.ok().and_then(|response| response.lease);
                 if lease.is_some_and(|lease| lease.state() == v1::LeaseState::Held) {

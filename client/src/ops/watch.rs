@@ -6,13 +6,7 @@
 //!   └──────────────────────────── compacted everywhere: the initial state again, or an error
 //! ```
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::{
@@ -51,8 +45,6 @@ pub struct Watch {
     /// The position to start after, or the minimum position of the initial state.
     token: Option<Token>,
     timeout: Option<Duration>,
-    /// Whether the watch is currently receiving from a node.
-    is_connected: Arc<AtomicBool>,
 }
 
 /// An unbounded stream of watch messages. Created by [`Watch::stream`]. It ends after an error;
@@ -138,14 +130,7 @@ impl Watch {
             },
             token: None,
             timeout: None,
-            is_connected: Arc::default(),
         }
-    }
-
-    /// Reports in `is_connected` whether the watch is currently receiving from a node.
-    pub(crate) fn report_connected(mut self, is_connected: Arc<AtomicBool>) -> Self {
-        self.is_connected = is_connected;
-        self
     }
 
     /// Starts after the position in this session token instead of now. With
@@ -256,7 +241,6 @@ impl WatchDriver {
                 Err(error) => error,
             };
             self.messages = None;
-            self.watch.is_connected.store(false, Ordering::Release);
             if !self.has_begun {
                 return Err(error);
             }
@@ -345,7 +329,6 @@ impl WatchDriver {
 
     fn handle_message(&mut self, response: v1::WatchResponse) -> Result<Watched, Error> {
         self.outage = None;
-        self.watch.is_connected.store(true, Ordering::Release);
         let token = answer::token(&response.token, false)?;
         let token = (!response.token.is_empty()).then_some(token);
         if let Some(token) = &token {

@@ -47,6 +47,8 @@ pub(crate) struct Call<'a> {
     key: Option<&'a [u8]>,
     deadline: Deadline,
     retry_policy: &'a RetryPolicy,
+    /// The replica lag above which a read prefers another replica.
+    lag_max: Option<Duration>,
     backoff: Backoff,
     /// The nodes tried in this round.
     tried: Vec<Arc<Node>>,
@@ -126,6 +128,7 @@ impl<'a> Call<'a> {
             key: None,
             deadline,
             retry_policy,
+            lag_max: retry_policy.lag_max,
             backoff: Backoff::new(retry_policy.retries),
             tried: Vec::new(),
             asked: false,
@@ -143,6 +146,12 @@ impl<'a> Call<'a> {
     /// Lowers the number of retry rounds in which no node is reachable.
     pub(crate) fn with_unreachable_retries(mut self, rounds: u32) -> Self {
         self.unreachable_left = self.unreachable_left.min(rounds);
+        self
+    }
+
+    /// Lowers the replica lag above which a read prefers another replica.
+    pub(crate) fn with_lag_max(mut self, lag: Option<Duration>) -> Self {
+        self.lag_max = self.lag_max.into_iter().chain(lag).min();
         self
     }
 
@@ -184,7 +193,7 @@ impl<'a> Call<'a> {
         F: Fn(Connection, Duration) -> S,
         S: Future<Output = Result<Response<T>, Status>>,
     {
-        let lag_max = self.retry_policy.lag_max;
+        let lag_max = self.lag_max;
         let mut behind: Option<T> = None;
         loop {
             let mut picked = begun.as_ref().map(|begun| begun.node.clone());
@@ -355,7 +364,7 @@ impl<'a> Call<'a> {
             return None;
         }
         let routes = self.routes;
-        let second = routes.standby(self.retry_policy.lag_max, &self.tried)?;
+        let second = routes.standby(self.lag_max, &self.tried)?;
         let leaves_region = routes.is_in_region(first) && !routes.is_in_region(&second);
         let is_overdue = waited >= self.other_region_delay() || first.has_lost_hedge();
         (!leaves_region || is_overdue).then_some(second)

@@ -369,7 +369,9 @@ impl Node {
     }
 
     pub(crate) fn joined(&self, channel: Channel) -> Connected {
-        let wire = Connection::new(channel, &self.credentials);
+        let (endpoint, connector) = (self.endpoint.clone(), self.connector.clone());
+        let dial_second = move || endpoint.connect_with_connector_lazy(connector);
+        let wire = Connection::new(channel, dial_second, &self.credentials);
         let mut link = self.link.lock();
         link.generation += 1;
         link.failures = 0;

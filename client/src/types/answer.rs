@@ -85,6 +85,11 @@ pub struct Answer {
     /// value.
     pub last_error: Option<LastError>,
     pub content_type: Option<String>,
+    /// The result of a Get or BatchGet includes every write acknowledged more than this long ago. `None`
+    /// if no bound is proven, and in other responses.
+    pub verified_within: Option<Duration>,
+    /// Whether a [near cache](crate::Builder::near_cache) served the result from this process.
+    pub is_near: bool,
 }
 
 /// A failed fetch from a key's upstream.
@@ -294,6 +299,22 @@ impl Answer {
     pub fn is_hit(&self) -> bool {
         self.value.is_some()
     }
+
+    #[inline]
+    fn verified(answer: v1::Answer, within: Option<Duration>) -> Self {
+        Self {
+            verified_within: within,
+            ..answer.into()
+        }
+    }
+}
+
+impl Replica {
+    /// Returns the present staleness bound of the response to a request that was sent at `sent_at`.
+    #[inline]
+    fn bound(&self, sent_at: Instant) -> Option<Duration> {
+        self.lag.map(|lag| lag + sent_at.elapsed())
+    }
 }
 
 impl State {
@@ -385,6 +406,8 @@ impl From<v1::Answer> for Answer {
             upstream: non_empty(answer.upstream),
             last_error: answer.last_error.map(|error| (*error).into()),
             content_type: non_empty(answer.content_type),
+            verified_within: None,
+            is_near: false,
         }
     }
 }
@@ -476,13 +499,14 @@ impl Found {
         self.answer.value
     }
 
-    pub(crate) fn from_wire(response: v1::GetResponse) -> Result<Self, Error> {
+    pub(crate) fn from_wire(response: v1::GetResponse, sent_at: Instant) -> Result<Self, Error> {
         let answer = response
             .answer
             .ok_or_else(|| Error::malformed("Get has no result", false))?;
+        let replica = replica(response.replica, false)?;
         Ok(Self {
-            answer: answer.into(),
-            replica: replica(response.replica, false)?,
+            answer: Answer::verified(answer, replica.bound(sent_at)),
+            replica,
             token: token(&response.token, false)?,
         })
     }
@@ -490,22 +514,30 @@ impl Found {
 
 impl Batch {
     /// `asked` is the number of requested keys, each of which must have a result.
-    pub(crate) fn from_wire(response: v1::BatchGetResponse, asked: usize) -> Result<Self, Error> {
+    pub(crate) fn from_wire(
+        response: v1::BatchGetResponse,
+        asked: usize,
+        sent_at: Instant,
+    ) -> Result<Self, Error> {
         let malformed = || Error::malformed("BatchGet lacks a result for some keys", false);
         if response.results.len() != asked {
             return Err(malformed());
         }
+        let replica = replica(response.replica, false)?;
+        let within = replica.bound(sent_at);
         let mut results = Vec::with_capacity(asked);
         for v1::BatchGetResult { result } in response.results {
             results.push(match result {
-                Some(v1::batch_get_result::Result::Answer(answer)) => Ok(answer.into()),
+                Some(v1::batch_get_result::Result::Answer(answer)) => {
+                    Ok(Answer::verified(answer, within))
+                }
                 Some(v1::batch_get_result::Result::Error(error)) => Err(error.into()),
                 None => return Err(malformed()),
             });
         }
         Ok(Self {
             results,
-            replica: replica(response.replica, false)?,
+            replica,
             token: token(&response.token, false)?,
         })
     }
@@ -540,11 +572,16 @@ impl Inspection {
 
 /// Like `Found::from_wire`, for a reply in an Exchange message.
 #[inline]
-pub(crate) fn found(answer: v1::Answer, position: &ReplyPosition) -> Result<Found, Error> {
+pub(crate) fn found(
+    answer: v1::Answer,
+    position: &ReplyPosition,
+    sent_at: Instant,
+) -> Result<Found, Error> {
     let decoded = position.decoded.as_deref();
+    let replica = replica(position.replica.clone(), false)?;
     Ok(Found {
-        answer: answer.into(),
-        replica: replica(position.replica.clone(), false)?,
+        answer: Answer::verified(answer, replica.bound(sent_at)),
+        replica,
         token: decoded
             .cloned()
             .ok_or_else(|| Error::malformed("invalid session token", false))?,
@@ -581,6 +618,7 @@ pub(crate) fn instant(timestamp: prost_types::Timestamp) -> Option<SystemTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::transport::deadline::now;
 
     #[test]
     fn a_ttl_keeps_its_sign() {
@@ -617,14 +655,14 @@ mod tests {
 
     #[test]
     fn malformed_response_is_rejected() {
-        let lookup = Found::from_wire(v1::GetResponse::default());
+        let lookup = Found::from_wire(v1::GetResponse::default(), now());
         assert!(matches!(lookup, Err(Error::Internal { .. })));
         let batch = v1::BatchGetResponse {
             replica: Some(v1::Replica::default()),
             ..Default::default()
         };
         assert!(matches!(
-            Batch::from_wire(batch, 1),
+            Batch::from_wire(batch, 1, now()),
             Err(Error::Internal { .. })
         ));
         assert!(token(b"\xff", true).is_err());

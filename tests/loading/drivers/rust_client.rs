@@ -6,19 +6,20 @@
 use std::{collections::HashMap, env, error::Error, io, sync::Arc, thread, time::Duration};
 
 use futures::future::BoxFuture;
-use holdfast_client::{Client, CompleteLease, LoadError, Loaded, Scope, State};
-use holdfast_raft::Clock;
+use holdfast_client::{
+    Answer, Client, CompleteLease, LoadError, Loaded, NearCacheOptions, Scope, State,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-const CALLS_PER_ROUND: usize = 1_000;
+const SMALL_NEAR_CACHE_BYTES: usize = 65_536;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The `finish` commands that loaders wait for, by call.
 type Finishes = Arc<Mutex<HashMap<u64, oneshot::Sender<Value>>>>;
-/// A call's state and value, or the name of its error.
-type CallResult = Result<(String, Vec<u8>), String>;
+/// A call's value and the other fields of its event, or the name of its error.
+type CallResult = Result<(Vec<u8>, Value), String>;
 
 /// Reports when it is freed.
 #[derive(Debug)]
@@ -43,8 +44,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         if let Some(name) = command["client"].as_str()
             && !clients.contains_key(name)
         {
-            let client = Client::builder().endpoints(env::args().skip(1)).build()?;
-            clients.insert(name.to_owned(), client);
+            let mut builder = Client::builder().endpoints(env::args().skip(1));
+            let near = NearCacheOptions::new();
+            if name.starts_with("near-small") {
+                builder = builder.near_cache(near.max_bytes(SMALL_NEAR_CACHE_BYTES));
+            } else if name.starts_with("near") {
+                builder = builder.near_cache(near);
+            }
+            clients.insert(name.to_owned(), builder.build()?);
         }
         let client = || clients[text(&command["client"])].clone();
         match text(&command["op"]) {
@@ -68,11 +75,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             }
             "cancel" => _ = cancels.remove(&id),
             "write" => _ = runtime.spawn(write(client(), id, command)),
+            "get" => _ = runtime.spawn(get(client(), id, command)),
+            "batch" => _ = runtime.spawn(batch(client(), id, command)),
             "collect" => {}
-            _ => {
-                let times = runtime.block_on(runtime.spawn(compare(client(), command)))??;
-                emit("result", id, times);
-            }
+            op => return Err(format!("unknown op `{op}`").into()),
         }
     }
     Ok(())
@@ -94,7 +100,7 @@ fn call(client: Client, call: Value, finishes: Finishes) -> BoxFuture<'static, C
                 None => request,
             };
             let value = request.store(move |store| options(store, &call)).await;
-            return Ok((String::new(), value.map_err(failure)?.into()));
+            return Ok((value.map_err(failure)?.into(), json!({"state": ""})));
         }
         let mut request = client.load(key, || async { load.await.map(loaded) });
         request = match foreground {
@@ -104,11 +110,8 @@ fn call(client: Client, call: Value, finishes: Finishes) -> BoxFuture<'static, C
         };
         let request = request.store(move |store| options(store, &call));
         let found = request.lasts(lasts).await.map_err(failure)?;
-        let state = match found.state {
-            State::Negative => "not_found".to_owned(),
-            state => state.as_str().to_lowercase(),
-        };
-        Ok((state, found.value.unwrap_or_default().into()))
+        let fields = describe(found.state, found.is_near, found.verified_within);
+        Ok((found.value.unwrap_or_default().into(), fields))
     })
 }
 
@@ -125,7 +128,7 @@ async fn loader(client: Client, command: Value, finishes: Finishes) -> Result<Va
         let inner = call(client, result["inner"].take(), finishes).await;
         emit_result(inner_id, &inner);
         match inner {
-            Ok((_, value)) => result["value"] = String::from_utf8_lossy(&value).into(),
+            Ok((value, _)) => result["value"] = String::from_utf8_lossy(&value).into(),
             Err(_) => result["error"] = true.into(),
         }
     }
@@ -134,6 +137,24 @@ async fn loader(client: Client, command: Value, finishes: Finishes) -> Result<Va
         return Err(LoaderError(id));
     }
     Ok(result)
+}
+
+async fn get(client: Client, id: u64, command: Value) {
+    let found = client.get(text(&command["key"])).await;
+    emit_result(id, &read_result(found.map(|found| found.answer)));
+}
+
+async fn batch(client: Client, id: u64, command: Value) {
+    let keys = command["keys"].as_array().into_iter().flatten().map(text);
+    let request = client.batch_get(keys);
+    let fields = match request.await {
+        Ok(batch) => {
+            let results = batch.results.into_iter().map(read_result);
+            json!({"results": results.map(|result| result_fields(&result)).collect::<Value>()})
+        }
+        Err(error) => json!({"error": error.to_string()}),
+    };
+    emit("result", id, fields);
 }
 
 async fn write(client: Client, id: u64, command: Value) {
@@ -179,27 +200,6 @@ fn loaded(result: Value) -> Loaded {
     tags(&result).fold(loaded, Loaded::tag)
 }
 
-async fn compare(client: Client, command: Value) -> anyhow::Result<Value> {
-    let key = text(&command["key"]);
-    let clock = Clock::system();
-    let mut gets = Vec::new();
-    let mut loads = Vec::new();
-    for _ in 0..command["rounds"].as_u64().unwrap_or(1) {
-        let began = clock.monotonic();
-        for _ in 0..CALLS_PER_ROUND {
-            client.get(key).await?;
-        }
-        let between = clock.monotonic();
-        for _ in 0..CALLS_PER_ROUND {
-            let missing = || async { Err(io::Error::other("the key is not stored")) };
-            client.load(key, missing).await?;
-        }
-        gets.push((between - began).as_secs_f64());
-        loads.push((clock.monotonic() - between).as_secs_f64());
-    }
-    Ok(json!({"get": gets, "load": loads}))
-}
-
 fn failure<E>(error: LoadError<E>) -> String {
     match error {
         LoadError::Load(_) => "loader".to_owned(),
@@ -208,15 +208,35 @@ fn failure<E>(error: LoadError<E>) -> String {
     }
 }
 
-fn emit_result(id: u64, result: &CallResult) {
-    let fields = match result {
-        Ok((state, value)) => {
-            let start = String::from_utf8_lossy(&value[..value.len().min(100)]);
-            json!({"state": state, "value": start, "size": value.len()})
+fn read_result(answer: Result<Answer, impl ToString>) -> CallResult {
+    let answer = answer.map_err(|error| error.to_string())?;
+    let fields = describe(answer.state, answer.is_near, answer.verified_within);
+    Ok((answer.value.unwrap_or_default().into(), fields))
+}
+
+fn describe(state: State, is_near: bool, verified_within: Option<Duration>) -> Value {
+    let state = match state {
+        State::Negative => "not_found".to_owned(),
+        state => state.as_str().to_lowercase(),
+    };
+    let verified_ms = verified_within.map(|within| within.as_secs_f64() * 1000.0);
+    json!({"state": state, "near": is_near, "verified_ms": verified_ms})
+}
+
+fn result_fields(result: &CallResult) -> Value {
+    match result {
+        Ok((value, fields)) => {
+            let mut fields = fields.clone();
+            fields["value"] = String::from_utf8_lossy(&value[..value.len().min(100)]).into();
+            fields["size"] = value.len().into();
+            fields
         }
         Err(error) => json!({"error": error}),
-    };
-    emit("result", id, fields);
+    }
+}
+
+fn emit_result(id: u64, result: &CallResult) {
+    emit("result", id, result_fields(result));
 }
 
 fn emit(event: &str, id: u64, mut fields: Value) {

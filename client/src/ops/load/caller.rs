@@ -12,7 +12,7 @@ use super::{
     params::LoadParams,
 };
 use crate::{
-    Applied, Error, FetchOnMiss, LastError, Lease, Leased, Maker, Revision, State,
+    Answer, Applied, Error, FetchOnMiss, LastError, Lease, Leased, Maker, Revision, State,
     transport::deadline::{Deadline, now},
 };
 
@@ -41,7 +41,11 @@ pub(super) async fn run(
         found => found,
     };
     params.is_foreground |= nesting::is_within_loader();
-    let entry = Box::pin(resolve(params, loader(), found, arrived_at)).await?;
+    let mut entry = Box::pin(resolve(params, loader(), found, arrived_at)).await?;
+    // An old value may have been read before a long wait or a failed load.
+    if let Some(within) = &mut entry.verified_within {
+        *within += arrived_at.elapsed();
+    }
     if is_stale(entry.state) {
         nesting::report_stale();
     }
@@ -49,14 +53,21 @@ pub(super) async fn run(
 }
 
 async fn read(params: &LoadParams) -> Read {
+    // A local hit says nothing about the cluster, so it must not end an outage.
+    if let Some(found) = params.client.get_near(&params.key).await {
+        return classify(params, found.answer);
+    }
     let get = params.client.get(&params.key);
     let get = get.timeout(params.request_timeout()).into_future();
-    let answer = match params.client.shared.loads.reads.send(get).await {
-        Ok(Some(found)) => found.answer,
-        Ok(None) => return Read::Unavailable,
+    match params.client.shared.loads.reads.send(get).await {
+        Ok(Some(found)) => classify(params, found.answer),
+        Ok(None) => Read::Unavailable,
         // The lease request reports the error too, unless the session has just been reset.
-        Err(_) => return Read::Missing,
-    };
+        Err(_) => Read::Missing,
+    }
+}
+
+fn classify(params: &LoadParams, answer: Answer) -> Read {
     let is_due = answer.refresh_due || is_stale(answer.state);
     match LoadEntry::cached(answer) {
         Some(entry) if entry.value.is_some() || params.accepts_not_found => {

@@ -27,6 +27,11 @@ pub struct LoadEntry {
     pub age: Duration,
     /// The version, or 0 if the result was not stored.
     pub version: Revision,
+    /// The result includes every write acknowledged more than this long ago. `None` if no bound is
+    /// proven, as for a result that this client has just loaded.
+    pub verified_within: Option<Duration>,
+    /// Whether the [near cache](crate::Builder::near_cache) served the result from this process.
+    pub is_near: bool,
 }
 
 /// The error returned by [`Client::load`](crate::Client::load) and
@@ -83,6 +88,8 @@ impl LoadEntry {
             value,
             age: Duration::ZERO,
             version: 0,
+            verified_within: None,
+            is_near: false,
         }
     }
 
@@ -97,6 +104,8 @@ impl LoadEntry {
             state: answer.state,
             age: answer.age,
             version: answer.version,
+            verified_within: answer.verified_within,
+            is_near: answer.is_near,
         })
     }
 }

@@ -4,19 +4,18 @@
 
 use std::{sync::Arc, time::Duration};
 
-use holdfast_proto::v1::{self, exchange_call::Call, exchange_reply::Reply};
+use holdfast_proto::v1::{self, exchange_call::Call};
 use tokio::time::Instant;
-use tonic::Response;
 
 use crate::{
     Client, Error, Found,
     client::ClientInner,
-    error::malformed_status,
+    near::NearStore,
     transport::{
         call::InFlightRead,
         deadline::Deadline,
         exchange::{CallOutcome, CallReply, Dispatch, PendingReply},
-        node::Node,
+        node::{Connected, Node},
     },
     types::answer,
 };
@@ -24,7 +23,7 @@ use crate::{
 /// A Get that was sent to the nearest node.
 pub(crate) struct FirstAttempt {
     node: Arc<Node>,
-    generation: u64,
+    connected: Connected,
     asked: PendingReply,
     at: Instant,
     /// How long to wait for the reply before the general path takes over.
@@ -37,13 +36,10 @@ impl FirstAttempt {
         shared: &Arc<ClientInner>,
         key: &[u8],
         request: impl FnOnce() -> v1::GetRequest,
+        near: Option<&Arc<NearStore>>,
         deadline: Deadline,
     ) -> Option<Self> {
         shared.members.follow(shared);
-        // Only the general path checks the replica's lag.
-        if shared.retry_policy.lag_max.is_some() {
-            return None;
-        }
         let (node, connected) = shared.routes.nearest(key)?;
         // Only the general path creates a span for each attempt.
         if connected.wire.is_traced() {
@@ -56,13 +52,13 @@ impl FirstAttempt {
         let wait = wait.min(left / 2);
         let sent = connected
             .wire
-            .share(Call::Get(request()), left, Some(at + wait));
+            .share(Call::Get(request()), near, left, Some(at + wait));
         let Dispatch::Batched(asked) = sent else {
             return None;
         };
         Some(Self {
             node,
-            generation: connected.generation,
+            connected,
             asked,
             at,
             wait,
@@ -96,22 +92,27 @@ impl FirstAttempt {
         if let Some(token) = &position.decoded {
             client.see_message(token);
         }
-        Some(answer::found(answer, &position))
+        Some(answer::found(answer, &position, self.at))
     }
 
-    pub(crate) fn into_in_flight(self) -> InFlightRead<v1::GetResponse> {
+    /// Hands the attempt to the general path. It sends `request` again if the value is large.
+    pub(crate) fn into_in_flight(
+        self,
+        request: v1::GetRequest,
+        near: Option<Arc<NearStore>>,
+        deadline: Deadline,
+    ) -> InFlightRead<v1::GetResponse> {
+        let Connected { wire, generation } = self.connected;
         let reply = async move {
-            let (metadata, reply, extensions) = self.asked.await?.into_response().into_parts();
-            match reply {
-                Reply::Get(reply) => Ok(Response::from_parts(metadata, *reply, extensions)),
-                _ => Err(malformed_status("the reply does not match the request")),
-            }
+            let response = self.asked.await?.into_response();
+            wire.finish_get(response, request, near.as_ref(), deadline)
+                .await
         };
         InFlightRead {
             node: self.node,
-            generation: self.generation,
+            generation,
             at: self.at,
-            waited: self.wait,
+            waited: self.at.elapsed().min(self.wait),
             reply: Box::pin(reply),
         }
     }

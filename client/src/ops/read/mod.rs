@@ -2,19 +2,21 @@
 
 mod first_attempt;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_proto::{Revision, Token, limits::BATCH_KEYS_MAX, reason, v1};
+use tokio::task::coop;
 
 use crate::{
     Batch, Client, Consistency, Error, Found, Inspection,
+    near::NearStore,
     ops::{
         builder::{send_when_awaited, setters},
         read::first_attempt::FirstAttempt,
     },
-    transport::{deadline::Deadline, stub::timed},
+    transport::deadline::Deadline,
     types::times::duration,
 };
 
@@ -44,6 +46,7 @@ struct GetOptions {
     no_cache: bool,
     if_version_not: Option<Revision>,
     fetch_on_miss: Option<FetchOnMiss>,
+    lag_max: Option<Duration>,
 }
 
 /// A request that reads many keys. Created by [`Client::batch_get`].
@@ -81,6 +84,16 @@ impl FetchOnMiss {
             Some(Self::Async) => v1::FetchOnMiss::Async,
         };
         setting.into()
+    }
+}
+
+impl GetOptions {
+    /// Returns whether an option could change the result for a fresh value.
+    fn needs_node(&self) -> bool {
+        self.max_age.is_some()
+            || self.only_if_cached
+            || self.no_cache
+            || self.if_version_not.is_some()
     }
 }
 
@@ -128,7 +141,25 @@ impl Get {
 
     setters!(token, read_timeout);
 
+    /// Avoids replicas that lag by more than this, like [`Builder::max_replica_lag`](crate::Builder::max_replica_lag).
+    pub(crate) fn max_replica_lag(mut self, lag: Duration) -> Self {
+        self.demand.lag_max = Some(lag);
+        self
+    }
+
     async fn send(&self) -> Result<Found, Error> {
+        let near = self.options.near_store(&self.client);
+        let near = near.filter(|_| !self.demand.needs_node());
+        if near.is_some()
+            && let Some(found) = self.client.get_near(&self.key).await
+        {
+            return Ok(found);
+        }
+        self.fetch(near).await
+    }
+
+    /// Reads the key from the cluster. `near` keeps the result if the node tracks it.
+    pub(crate) async fn fetch(&self, near: Option<&Arc<NearStore>>) -> Result<Found, Error> {
         let Self {
             client, options, ..
         } = self;
@@ -136,48 +167,47 @@ impl Get {
             options.encoded_token_for(client),
             client.deadline(options.timeout),
         );
-        let mut quick =
-            FirstAttempt::send(&client.shared, &self.key, || self.request(&token), deadline);
+        // Only the general path checks the replica's lag.
+        let mut quick = match self.demand.lag_max.or(client.shared.retry_policy.lag_max) {
+            None => {
+                let request = || self.request(&token);
+                FirstAttempt::send(&client.shared, &self.key, request, near, deadline)
+            }
+            Some(_) => None,
+        };
         if let Some(quick) = &mut quick
             && let Some(reply) = quick.reply().await
             && let Some(found) = quick.finish(reply, client)
         {
             return found;
         }
-        self.send_with_retries(token, deadline, quick).await
-    }
-
-    /// Sends the Get as a unary RPC, so that the position in the response is that of the key's shard.
-    /// The Gets of an Exchange message share one position. Leaves the session unchanged.
-    pub(crate) async fn send_unbatched(&self) -> Result<Found, Error> {
-        let client = &self.client;
-        let token = self.options.encoded_token_for(client);
-        let deadline = client.deadline(self.options.timeout);
-        let response = client.read(Some(&self.key[..]), deadline, None, |wire, left| {
-            let request = timed(self.request(&token), left);
-            async move { wire.cache().get(request).await }
-        });
-        Found::from_wire(Box::pin(response).await?)
+        self.send_with_retries(token, near, deadline, quick).await
     }
 
     /// Continues with retries and hedging. Boxed and not inlined, so that the fast path's future
     /// and stack frame stay small.
     #[inline(never)]
-    fn send_with_retries(
-        &self,
+    fn send_with_retries<'a>(
+        &'a self,
         token: Bytes,
+        near: Option<&'a Arc<NearStore>>,
         deadline: Deadline,
         quick: Option<FirstAttempt>,
-    ) -> BoxFuture<'_, Result<Found, Error>> {
+    ) -> BoxFuture<'a, Result<Found, Error>> {
         Box::pin(async move {
-            let (client, begun) = (&self.client, quick.map(FirstAttempt::into_in_flight));
+            let client = &self.client;
+            let begun = quick
+                .map(|quick| quick.into_in_flight(self.request(&token), near.cloned(), deadline));
             let response = client
-                .read(Some(&self.key[..]), deadline, begun, |wire, left| {
-                    wire.get(self.request(&token), left)
+                .begin_read(Some(&self.key[..]), deadline)
+                .with_lag_max(self.demand.lag_max)
+                .read(begun, |wire, left| {
+                    wire.get(self.request(&token), near, left)
                 })
                 .await;
             let sent = Token::decode(&token).ok().flatten();
-            let found = Found::from_wire(client.reset_session_if_rejected(sent, response)?)?;
+            let response = client.reset_session_if_rejected(sent, response)?;
+            let found = Found::from_wire(response, deadline.began())?;
             client.see(&found.token);
             Ok(found)
         })
@@ -216,12 +246,8 @@ impl BatchGet {
 
     setters!(consistency, serve_behind, fail_behind, token, read_timeout);
 
-    async fn send(self) -> Result<Batch, Error> {
-        let Self {
-            client,
-            keys,
-            options,
-        } = self;
+    async fn send(mut self) -> Result<Batch, Error> {
+        let keys = std::mem::take(&mut self.keys);
         let asked = keys.len();
         // Checked here only because the keys might not fit in a message. The node has the same
         // limit.
@@ -232,23 +258,44 @@ impl BatchGet {
                 false,
             ));
         }
-        let token = options.token_for(&client);
+        let near = self.options.near_store(&self.client);
+        let mut local = None;
+        if let Some(near) = near {
+            coop::consume_budget().await;
+            local = near.get_many(&keys, &self.client.session);
+        }
+        // Boxed, so that a batch of local hits has a small future.
+        let Some(local) = local else {
+            return Box::pin(self.fetch(keys, near)).await;
+        };
+        let missing = local.missing(keys);
+        if missing.is_empty() {
+            return Ok(local.complete(None));
+        }
+        let remote = Box::pin(self.fetch(missing, near)).await?;
+        Ok(local.complete(Some(remote)))
+    }
+
+    /// Reads keys from the cluster. `near` keeps the results that the node tracks.
+    async fn fetch(&self, keys: Vec<Bytes>, near: Option<&Arc<NearStore>>) -> Result<Batch, Error> {
+        let Self {
+            client, options, ..
+        } = self;
         let request = v1::BatchGetRequest {
             keys,
             consistency: options.consistency.to_wire(),
-            token: encoded(token.as_ref()),
+            token: options.encoded_token_for(client),
             max_staleness: options.max_staleness(),
             on_behind: options.on_behind(),
         };
-        let key = client.shared.routes.common_key(&request.keys);
-        let response =
-            client.read_unary(key, options.timeout, &request, |wire, request| async move {
-                wire.cache().batch_get(request).await
-            });
-        let batch = Batch::from_wire(
-            client.reset_session_if_rejected(token, Box::pin(response).await)?,
-            asked,
-        )?;
+        let deadline = client.deadline(options.timeout);
+        let response = client
+            .begin_read(client.shared.routes.common_key(&request.keys), deadline)
+            .read(None, |wire, left| wire.batch_get(&request, near, left))
+            .await;
+        let sent = Token::decode(&request.token).ok().flatten();
+        let response = client.reset_session_if_rejected(sent, response)?;
+        let batch = Batch::from_wire(response, request.keys.len(), deadline.began())?;
         client.see(&batch.token);
         Ok(batch)
     }
@@ -326,6 +373,12 @@ impl ReadOptions {
         token
     }
 
+    /// Returns the client's near cache, if it may serve a read with these options.
+    fn near_store<'c>(&self, client: &'c Client) -> Option<&'c Arc<NearStore>> {
+        let is_plain = self.consistency == Consistency::Session && self.token.is_none();
+        client.shared.near.as_ref().filter(|_| is_plain)
+    }
+
     /// Like `token_for`, but encoded.
     fn encoded_token_for(&self, client: &Client) -> Bytes {
         match (self.consistency, &self.token) {
@@ -336,6 +389,14 @@ impl ReadOptions {
 }
 
 impl Client {
+    /// Serves a plain Get from the client's near cache, if it has one and that has the key.
+    pub(crate) async fn get_near(&self, key: &[u8]) -> Option<Found> {
+        let near = self.shared.near.as_ref()?;
+        // A loop of hits must let the runtime read invalidations.
+        coop::consume_budget().await;
+        near.get(key, &self.session)
+    }
+
     /// Discards the session token if the node reports that it predates a restore or is ahead of the
     /// cluster. Otherwise every later session read would fail too.
     pub(crate) fn reset_session_if_rejected<T>(

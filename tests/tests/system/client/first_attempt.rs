@@ -68,6 +68,7 @@ async fn first_attempt_matches_the_general_path() -> anyhow::Result<()> {
 fn without_times(mut found: Found) -> Found {
     let answer = &mut found.answer;
     answer.age = Duration::ZERO;
+    answer.verified_within = answer.verified_within.map(|_| Duration::ZERO);
     answer.expires_in = answer.expires_in.map(|_| Duration::ZERO);
     if let Some(Ttl::Left(left)) = &mut answer.ttl {
         *left = Duration::ZERO;

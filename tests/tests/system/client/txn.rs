@@ -120,7 +120,7 @@ async fn near_cache_follows_transactions() -> anyhow::Result<()> {
         .then(TxnOp::set("n/a", "0"))
         .then(TxnOp::add("n/b", 1))
         .await?;
-    until("the watch updates both keys", async || {
+    until("both keys are updated", async || {
         is_cached("n/a", 0).await && is_cached("n/b", 2).await
     })
     .await?;

@@ -10,6 +10,8 @@
 //! an empty message. A buffering proxy therefore delays no call. Each call is sent
 //! once, batched or unary, and never waits on a stream that has ended. Callers handle retries.
 
+mod tracked;
+
 use std::{
     pin::Pin,
     sync::{
@@ -21,17 +23,24 @@ use std::{
 };
 
 use holdfast_proto::{
-    ShardLeaders, Token, reason,
+    ShardLeaders, Token,
+    limits::EXCHANGE_KEYS_MAX,
+    reason,
     v1::{self, exchange_call::Call, exchange_reply::Reply},
 };
 use parking_lot::Mutex;
-use prost::Message as _;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::{
+    sync::{Notify, oneshot},
+    time::Instant,
+};
 use tonic::{Code, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
+pub(crate) use self::tracked::TrackedStreams;
+use self::tracked::{Follower, TrackedFor};
 use crate::{
     error::malformed_status,
+    near::{StreamFeed, TrackedCall},
     transport::{
         deadline::now,
         message_timer::MessageTimer,
@@ -53,8 +62,13 @@ const REOPEN_DELAY: Duration = Duration::from_secs(1);
 const STREAMS_MAX: usize = 4;
 /// The calls in flight at which another stream is opened. With fewer, batches would be smaller.
 const IN_FLIGHT_BUSY: usize = 64;
-/// A message takes no further call once its Sets have this size, which keeps it below the node's limit.
-const MESSAGE_BYTES: usize = 1 << 20;
+/// A message takes no further call once its Sets and lists of keys have this size, which keeps it below
+/// the node's limit.
+pub(super) const MESSAGE_BYTES: usize = 1 << 20;
+/// The node declines a read whose values exceed this size, because they would delay the other replies.
+pub(super) const VALUE_BYTES_MAX: u32 = 128 << 10;
+/// The first `ExchangeResponse.version` with batches, tracking and `value_bytes_max`.
+const TRACKING_VERSION: u32 = 1;
 
 /// The Exchange streams of one connection.
 #[derive(Default)]
@@ -67,13 +81,17 @@ struct StreamSlot {
     /// Mirrors `state`, so that a slot can be chosen without locking.
     is_open: AtomicBool,
     in_flight: AtomicUsize,
+    /// Notified when a stream has opened or ended.
+    changed: Notify,
+    /// Set if the slot carries the reads of a near cache.
+    tracked_for: Option<TrackedFor>,
 }
 
 enum SlotState {
     /// No stream yet. Counts the unary calls so far.
     Counting(u32),
-    /// Waiting for the node's first response.
-    Opening(Arc<ExchangeStream>),
+    /// Waiting for the node's first response, since this instant.
+    Opening(Arc<ExchangeStream>, Instant),
     Open(Arc<ExchangeStream>),
     /// The stream ended before the node's first response.
     InBackoff {
@@ -98,6 +116,12 @@ struct CallTable {
     /// The callers that got a reply since the last message was sent. Many are about to call again.
     woken: usize,
     is_greeted: bool,
+    /// From the node's first response.
+    version: u32,
+    /// Whether the node is asked to track the stream's reads.
+    is_tracked: bool,
+    /// Whether the stream also carries large values.
+    takes_large: bool,
     /// The stream sends the queued calls but accepts no more.
     is_closing: bool,
 }
@@ -106,6 +130,7 @@ struct WaitingCall {
     caller: oneshot::Sender<CallEvent>,
     /// Fires when the reply is overdue.
     timer: Option<Arc<MessageTimer>>,
+    tracked: Option<Box<TrackedCall>>,
 }
 
 pub(crate) enum CallEvent {
@@ -169,22 +194,16 @@ impl Exchange {
         left: Duration,
         due: Option<Instant>,
     ) -> Dispatch {
-        let busy = if matches!(call, Call::Get(_)) {
+        let busy = if matches!(call, Call::Get(_) | Call::BatchGet(_)) {
             IN_FLIGHT_BUSY
         } else {
             CALLS_MAX
         };
         let slot = self.slot(channel, busy);
-        let Some(stream) = slot.open(channel) else {
-            return Dispatch::Unary(Box::new(call));
-        };
-        // Count the call before its reply can arrive.
-        slot.in_flight.fetch_add(1, Ordering::Relaxed);
-        let sent = stream.send(call, traceparent(), left, due);
-        if matches!(sent, Dispatch::Unary(_)) {
-            slot.in_flight.fetch_sub(1, Ordering::Relaxed);
+        match slot.open(channel) {
+            Some(stream) => slot.send(&stream, call, traceparent(), left, due),
+            None => Dispatch::Unary(Box::new(call)),
         }
-        sent
     }
 
     /// Returns the first open slot with fewer than `busy` calls in flight, or else the least busy
@@ -216,12 +235,34 @@ impl Exchange {
 }
 
 impl StreamSlot {
+    #[inline]
+    fn send(
+        &self,
+        stream: &Arc<ExchangeStream>,
+        call: Call,
+        traceparent: String,
+        left: Duration,
+        due: Option<Instant>,
+    ) -> Dispatch {
+        // Count the call before its reply can arrive.
+        self.in_flight.fetch_add(1, Ordering::Relaxed);
+        let sent = stream.send(call, traceparent, left, due);
+        if matches!(sent, Dispatch::Unary(_)) {
+            self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        }
+        sent
+    }
+
     /// Returns the stream if it is open. Otherwise opens one after enough unary calls.
     fn open(self: &Arc<Self>, channel: &Channel) -> Option<Arc<ExchangeStream>> {
         let mut state = self.state.lock();
         match &mut *state {
             SlotState::Open(stream) => return Some(stream.clone()),
-            SlotState::Counting(calls) if *calls < UNARY_CALLS_FIRST => *calls += 1,
+            SlotState::Counting(calls)
+                if *calls < UNARY_CALLS_FIRST && self.tracked_for.is_none() =>
+            {
+                *calls += 1
+            }
             state => self.begin(state, channel),
         }
         None
@@ -232,11 +273,11 @@ impl StreamSlot {
         let may_begin = match state {
             SlotState::Counting(_) => true,
             SlotState::InBackoff { until } => now() >= *until,
-            SlotState::Opening(_) | SlotState::Open(_) | SlotState::Unsupported => false,
+            SlotState::Opening(..) | SlotState::Open(_) | SlotState::Unsupported => false,
         };
         if may_begin {
             let stream = Arc::new(ExchangeStream::default());
-            *state = SlotState::Opening(stream.clone());
+            *state = SlotState::Opening(stream.clone(), now());
             tokio::spawn(self.clone().run(stream, channel.clone()));
         }
     }
@@ -269,29 +310,48 @@ impl StreamSlot {
             .and_then(|header| ShardLeaders::decode(header.to_str().ok()?))
             .map(Arc::new);
         let mut is_first = true;
-        while let Some(message) = messages.message().await? {
-            if std::mem::take(&mut is_first) {
+        let mut follower: Option<Follower> = None;
+        loop {
+            let message = match &mut follower {
+                Some(follower) => follower.next_message(self, stream, &mut messages).await?,
+                None => messages.message().await?,
+            };
+            let Some(message) = message else {
+                return Ok(());
+            };
+            if message.closing {
+                follower = None;
+                self.retire(stream, SlotState::default());
+            } else if is_first {
+                stream.0.lock().version = message.version;
+                if let Some(tracked_for) = &self.tracked_for {
+                    follower = tracked_for.follow(self, stream);
+                }
                 self.change(stream, |_| SlotState::Open(stream.clone()));
             }
-            if message.closing {
-                self.change(stream, |_| SlotState::default());
-                stream.close();
-            }
-            let answered = stream.replied(message, shard_leaders.as_ref());
+            is_first = false;
+            let feed = follower.as_mut().map(|follower| &mut follower.feed);
+            let answered = stream.replied(message, shard_leaders.as_ref(), feed);
             self.in_flight.fetch_sub(answered, Ordering::Relaxed);
         }
-        Ok(())
+    }
+
+    /// Sends no further call on a stream. Those that it has are still answered.
+    fn retire(&self, stream: &Arc<ExchangeStream>, next: SlotState) {
+        self.change(stream, |_| next);
+        stream.close();
     }
 
     /// Changes the state, unless the slot's stream is no longer `of`.
     fn change(&self, of: &Arc<ExchangeStream>, to: impl FnOnce(&SlotState) -> SlotState) {
         let mut state = self.state.lock();
-        if let SlotState::Opening(stream) | SlotState::Open(stream) = &*state
+        if let SlotState::Opening(stream, _) | SlotState::Open(stream) = &*state
             && Arc::ptr_eq(stream, of)
         {
             *state = to(&state);
             let is_open = matches!(*state, SlotState::Open(_));
             self.is_open.store(is_open, Ordering::Relaxed);
+            self.changed.notify_waiters();
         }
     }
 }
@@ -307,9 +367,19 @@ impl ExchangeStream {
     ) -> Dispatch {
         let (caller, receiver) = oneshot::channel();
         let mut calls = self.0.lock();
-        if calls.is_closing || calls.in_flight() >= IN_FLIGHT_MAX {
+        let is_unknown = calls.version < TRACKING_VERSION && matches!(call, Call::BatchGet(_));
+        if calls.is_closing || calls.in_flight() >= IN_FLIGHT_MAX || is_unknown {
             return Dispatch::Unary(Box::new(call));
         }
+        let is_read = match &call {
+            // A request for a lease may change the cluster, so it is never repeated.
+            Call::Get(get) => !get.lease,
+            Call::BatchGet(_) => true,
+            _ => false,
+        };
+        let track = is_read && calls.is_tracked;
+        let is_limited = is_read && !calls.takes_large;
+        let tracked = calls.is_tracked.then(|| Box::new(TrackedCall::new(&call)));
         let id = match calls.free_ids.pop() {
             Some(id) => id,
             None => {
@@ -326,13 +396,19 @@ impl ExchangeStream {
                 timer
             }
         });
-        calls.waiting[id as usize] = Some(WaitingCall { caller, timer });
+        calls.waiting[id as usize] = Some(WaitingCall {
+            caller,
+            timer,
+            tracked,
+        });
         calls.queue.push(v1::ExchangeCall {
             id,
             // A timeout of 0 would leave the deadline to the node.
             timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
             traceparent,
             call: Some(call),
+            track,
+            value_bytes_max: if is_limited { VALUE_BYTES_MAX } else { 0 },
         });
         let sender = calls.sender.take();
         drop(calls);
@@ -352,7 +428,18 @@ impl ExchangeStream {
         &self,
         message: v1::ExchangeResponse,
         shard_leaders: Option<&Arc<ShardLeaders>>,
+        feed: Option<&mut StreamFeed>,
     ) -> usize {
+        // Wake callers outside the lock, because each will immediately send its next call.
+        let callers: Vec<_> = {
+            let mut calls = self.0.lock();
+            let replies = message.replies.iter();
+            replies.map(|reply| calls.finish(reply.id)).collect()
+        };
+        if let Some(feed) = feed {
+            let calls = callers.iter().map(|call| call.as_ref()?.tracked.as_deref());
+            feed.apply(&message, &calls.collect::<Vec<_>>());
+        }
         let v1::ExchangeResponse {
             replies,
             replica,
@@ -368,11 +455,6 @@ impl ExchangeStream {
             decoded: decoded.map(|token| Arc::new(token.unwrap_or_default())),
             received_at: now(),
         });
-        // Wake callers outside the lock, because each will immediately send its next call.
-        let callers: Vec<_> = {
-            let mut calls = self.0.lock();
-            replies.iter().map(|reply| calls.finish(reply.id)).collect()
-        };
         let mut answered = 0;
         for (v1::ExchangeReply { reply, leader, .. }, waiting) in replies.into_iter().zip(callers) {
             let Some(waiting) = waiting else { continue };
@@ -382,12 +464,13 @@ impl ExchangeStream {
                 Some(Reply::Error(error)) => Err(status_of(error)),
                 Some(Reply::Answer(answer)) => Ok(CallReply::Answer(answer, position.clone())),
                 Some(reply) => Ok(CallReply::Other {
-                    reply,
-                    shard_leaders: if leader.is_empty() {
-                        current.take()
-                    } else {
-                        shard_leaders.cloned()
+                    shard_leaders: match reply {
+                        // These replies reach no code that learns routes.
+                        Reply::Sync(_) | Reply::Large(_) => None,
+                        _ if leader.is_empty() => current.take(),
+                        _ => shard_leaders.cloned(),
                     },
+                    reply,
                     leader,
                 }),
             };
@@ -454,13 +537,14 @@ impl CallTable {
 
     /// Returns how many of the queued calls fit into the next message.
     fn next_message_len(&self) -> usize {
-        let (mut len, mut bytes) = (0, 0);
+        let (mut len, mut bytes, mut keys) = (0, 0, 0);
         for queued in self.queue.iter().take(CALLS_MAX) {
-            if bytes >= MESSAGE_BYTES {
+            keys += queued.listed_keys();
+            if bytes >= MESSAGE_BYTES || keys > EXCHANGE_KEYS_MAX {
                 break;
             }
-            if let Some(Call::Set(set)) = &queued.call {
-                bytes += set.encoded_len();
+            if let Some(call @ (Call::Set(_) | Call::BatchGet(_) | Call::Sync(_))) = &queued.call {
+                bytes += call.encoded_len();
             }
             len += 1;
         }
@@ -623,7 +707,7 @@ mod tests {
                 replies: ids.map(reply).collect(),
                 ..Default::default()
             };
-            stream.replied(message, None)
+            stream.replied(message, None, None)
         };
         for _ in 0..2 {
             answer(0..1);
@@ -665,7 +749,7 @@ mod tests {
             replies: vec![reply],
             ..Default::default()
         };
-        assert_eq!(stream.replied(message, None), 1);
+        assert_eq!(stream.replied(message, None, None), 1);
     }
 
     #[tokio::test]
@@ -720,6 +804,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn batches_need_a_new_node_and_fill_bounded_messages() {
+        let stream = Arc::new(ExchangeStream::default());
+        let send = || {
+            let batch = Call::BatchGet(v1::BatchGetRequest {
+                keys: vec!["k".into(); 1000],
+                ..Default::default()
+            });
+            stream.send(batch, String::new(), REOPEN_DELAY, None)
+        };
+        assert!(matches!(send(), Dispatch::Unary(_)));
+        stream.0.lock().version = TRACKING_VERSION;
+        for _ in 0..10 {
+            assert!(matches!(send(), Dispatch::Batched(_)));
+        }
+        stream.close();
+        let sizes = RequestStream(stream).map(|message| message.calls.len());
+        assert_eq!(sizes.collect::<Vec<_>>().await, [8, 2]);
+    }
+
+    #[tokio::test]
     async fn busy_stream_opens_another() {
         let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
         let channel = Channel::new(channel, Credentials::default());
@@ -729,7 +833,7 @@ mod tests {
             exchange.0.iter().position(|one| Arc::ptr_eq(one, slot))
         };
         let is_begun =
-            |slot: usize| matches!(*exchange.0[slot].state.lock(), SlotState::Opening(_));
+            |slot: usize| matches!(*exchange.0[slot].state.lock(), SlotState::Opening(..));
         let busy = |slot: usize, calls| exchange.0[slot].in_flight.store(calls, Ordering::Relaxed);
 
         let open =
