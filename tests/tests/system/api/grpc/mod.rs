@@ -3,7 +3,9 @@
 mod exchange;
 mod gzip;
 mod session;
+mod tracking;
 mod trailers;
+mod upgraded;
 mod watch;
 
 use std::{collections::BTreeMap, time::Duration};

@@ -214,7 +214,9 @@ impl GrpcClient {
                 Reply::Delete(stub.delete(self.request(delete)).await?.into_inner())
             }
             Call::Touch(touch) => Reply::Touch(stub.touch(self.request(touch)).await?.into_inner()),
-            Call::Invalidate(_) => unreachable!("the table has no Invalidate"),
+            Call::Invalidate(_) | Call::BatchGet(_) | Call::Sync(_) => {
+                unreachable!("the table has no such call")
+            }
         })
     }
 }
