@@ -207,6 +207,8 @@ fn stream_voids_only_its_own_entries() {
     };
     rig.sync(all, rig.began);
     assert!(rig.has("first") && !rig.has("other"));
+    // After the earlier hit is reported, a stream without entries sends nothing.
+    assert_eq!(rig.feed.syncs().map(|syncs| syncs.len()), Some(1));
     assert_eq!(rig.feed.syncs(), Some(Vec::new()));
     drop(first_feed);
     assert_eq!((rig.store.table.len(), rig.store.table.bytes()), (0, 0));
