@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use holdfast_client::{Client, Tls};
+use holdfast_client::{Client, NearCacheOptions, Tls};
 use redis::{
     AsyncCommands as _, AsyncConnectionConfig, TlsCertificates, aio::MultiplexedConnection,
 };
@@ -66,7 +66,7 @@ async fn main() -> Fallible<()> {
             builder = builder.tls(Tls::new().ca(ca)).token(token);
         }
         if options["is_near"] == true {
-            builder = builder.near_cache(true);
+            builder = builder.near_cache(NearCacheOptions::new());
         }
         return serve("Holdfast", builder.build()?).await;
     }

@@ -146,7 +146,7 @@ def _record(case: Case, results: Mapping[Side, Sequence[Slice]], report: Compari
         title = f"CPU: {case.title}, {language}, against {side.value}"
         is_met = target.is_met(found.value) if target else None
         report.results.append(Result(title, str(found), str(target or ""), is_met, f"latency: {latency}"))
-        digits = 3 if found.value < 0.1 else 2
+        digits = _decimals(found.value)
         cell = f"{found.value:.{digits}f} ± {found.error:.{digits}f}, {latency}"
         if side is Side.RIVAL:
             report.publish(case.title, {language: cell})
@@ -172,4 +172,8 @@ def _introduction(rivals: Sequence[str]) -> str:
 
 
 def _number(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3f}" if value < 0.1 else f"{value:.2f}"
+    return f"{value:,.{_decimals(value)}f}"
+
+
+def _decimals(value: float) -> int:
+    return 0 if value >= 100 else 2 if value >= 0.1 else 3 if value >= 0.01 else 4
