@@ -17,8 +17,11 @@ from cluster import PATIENCE, Cluster
 from gateway import warm_up
 
 import holdfast
+from holdfast.exchange.pool import Pool
 from holdfast.exchange.wire import Wire
+from holdfast.route import Node
 from holdfast.security import Wiring
+from holdfast.threads import BlockingSignal
 
 TOKEN = "of-the-tests"
 
@@ -77,6 +80,16 @@ def test_upgraded_connection_has_the_clients_grants(
         with pytest.raises(holdfast.PermissionDenied) as denied:
             client.set("another", "1")
     assert (denied.value.applied, unary) == (holdfast.Applied.NO, [])
+
+
+def test_upgrade_stays_encrypted_while_others_fail(
+    secured: Cluster, tls: holdfast.Tls, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A failed opening in another thread may discard the pool's context at any time.
+    monkeypatch.setattr(Pool, "_context", property(lambda _: None, lambda *_: None), raising=False)
+    pool = Pool(Node(secured.endpoints[0]), Wiring(tls, TOKEN, PATIENCE), None, BlockingSignal, lambda _: None, False)
+    wire = pool._connect()
+    assert wire and isinstance(wire._socket, ssl.SSLSocket)
 
 
 @pytest.mark.parametrize("distrust", ["authority", "name"])

@@ -181,10 +181,12 @@ class Pool:
             del self._openings[slot]
 
     def _connect(self) -> Wire | None:
+        # Read once, because another opening may discard it, and a connection without one is not encrypted.
+        context = self._context
         try:
-            if self._wiring.tls and not self._context:
-                self._context = self._wiring.tls.context()
-            wire = Wire.open(self._wiring, self._address, self._context)
+            if self._wiring.tls and not context:
+                context = self._context = self._wiring.tls.context()
+            wire = Wire.open(self._wiring, self._address, context)
         except Exception as error:
             _log.debug("cannot upgrade a connection to %s: %s", self._address, error)
             # The certificates may have been replaced.
