@@ -7,6 +7,7 @@ import dataclasses
 import pickle
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -103,6 +104,22 @@ def test_event_loops_pass_a_connection_on(cluster: Cluster, whole_attempts: None
             asyncio.run(view())
         asyncio.run(client.close())
     assert (unary, gateway.upgrades) == ([], 1)
+
+
+def test_threads_of_a_child_without_fork_hooks_avoid_the_parents_connection(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def getpid_during_renewal() -> int:
+        """Stands for another thread of the child that notices the fork at this moment."""
+        monkeypatch.setattr("holdfast.exchange.exchanges.os.getpid", lambda: -1)
+        client._calls._shared.exchanges.renew()
+        return -1
+
+    with holdfast.Client(cluster.endpoints[0], **DIRECT) as client:
+        unary = warm_up(client)
+        monkeypatch.setattr("holdfast.exchange.exchanges.os", SimpleNamespace(getpid=getpid_during_renewal))
+        client.get("test/absent")
+    assert unary
 
 
 def test_hanging_upgrade_holds_up_no_call(

@@ -33,15 +33,16 @@ class Exchanges:
 
     def renew(self) -> None:
         """Starts over without closing anything, as a forked child must."""
-        self._pid = os.getpid()
+        self.near = NearStore(self._near_cache) if self._near_cache else None
         #: By address. Replaced as a whole, so readers need no lock.
         self._pools: dict[str, Pool] = {}
-        self.near = NearStore(self._near_cache) if self._near_cache else None
+        #: Set last and checked first, so that no other thread of a child takes the parent's pools for its own.
+        self._pid = os.getpid()
 
     def send(self, node: Node, lane: int, field: str, request: Message, timeout: float) -> Sent | None:
         """Sends a call if a connection is ready for it."""
-        pool = self._pools.get(node.address)
-        if pool is None or pool.generation != node.generation or os.getpid() != self._pid:
+        pool = self._pools.get(node.address) if os.getpid() == self._pid else None
+        if pool is None or pool.generation != node.generation:
             return None
         return pool.send(self._waiting.event_loop(), lane, field, request, timeout)
 
