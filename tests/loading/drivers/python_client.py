@@ -22,7 +22,6 @@ import holdfast
 Command = dict[str, Any]
 
 KIND, *ENDPOINTS = sys.argv[1:]
-BATCH = 1000
 OPTIONS = {
     "ttl_ms": "ttl",
     "stale_ms": "stale_while_revalidate",
@@ -139,19 +138,6 @@ async def read(client: Any, command: Command) -> None:
         emit("result", command, **described(result.answer))
 
 
-async def compare(client: holdfast.Client | holdfast.aio.Client, command: Command) -> None:
-    key = command["key"]
-    calls: dict[str, Callable[[], Any]] = {"get": lambda: client.get(key), "load": lambda: client.load(key, bytes)}
-    times: dict[str, list[float]] = {name: [] for name in calls}
-    for _ in range(command["rounds"]):
-        for name, call in calls.items():
-            began = time.perf_counter()
-            for _ in range(BATCH):
-                await call() if KIND == "asyncio" else call()
-            times[name].append(time.perf_counter() - began)
-    emit("result", command, **times)
-
-
 def run_threads() -> None:
     clients = Clients(functools.partial(holdfast.Client, wait_at_exit=False))
     finishes: dict[int, queue.SimpleQueue[Command]] = {}
@@ -180,8 +166,6 @@ def run_threads() -> None:
             with contextlib.suppress(holdfast.Error):
                 write(clients[command["client"]], command)
             emit("result", command, state="done")
-        elif command["op"] == "compare":
-            asyncio.run(compare(clients[command["client"]], command))
     # Loaders may still be waiting for `finish`.
     os._exit(0)
 
@@ -224,8 +208,6 @@ async def run_asyncio() -> None:
             with contextlib.suppress(holdfast.Error):
                 await write(clients[command["client"]], command)
             emit("result", command, state="done")
-        elif command["op"] == "compare":
-            await compare(clients[command["client"]], command)
     os._exit(0)
 
 

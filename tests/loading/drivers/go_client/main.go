@@ -18,7 +18,7 @@ import (
 
 type command struct {
 	Op, Client, Key, Value, Kind string
-	ID, Rounds, Repeat           int
+	ID, Repeat                   int
 	Tags, Keys                   []string
 	Released, Error              bool
 	Foreground                   *bool
@@ -97,8 +97,6 @@ func main() {
 			go write(clients[c.Client], c)
 		case "collect":
 			runtime.GC()
-		case "compare":
-			compare(clients[c.Client], c)
 		}
 	}
 }
@@ -255,33 +253,6 @@ func describeOutcome(entry holdfast.Entry, err error) fields {
 		return fields{"error": "deadline"}
 	}
 	return fields{"error": err.Error()}
-}
-
-func compare(client *holdfast.Client, c command) {
-	ctx := context.Background()
-	if c.Deadline != nil {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, c.Deadline.duration())
-		defer cancel()
-	}
-	load := func(context.Context) (holdfast.Loaded[[]byte], error) {
-		return holdfast.Loaded[[]byte]{}, newLoaderError(c.ID)
-	}
-	var gets, loads []float64
-	for range c.Rounds {
-		gets = append(gets, seconds(func() (holdfast.Entry, error) { return client.Get(ctx, c.Key) }))
-		loads = append(loads, seconds(func() (holdfast.Entry, error) { return client.Load(ctx, c.Key, load, holdfast.TTL(time.Hour)) }))
-	}
-	emit("result", c.ID, fields{"get": gets, "load": loads})
-}
-
-func seconds(read func() (holdfast.Entry, error)) float64 {
-	start := time.Now()
-	for range 1000 {
-		_, err := read()
-		check(err)
-	}
-	return time.Since(start).Seconds()
 }
 
 func check(err error) {
