@@ -7,6 +7,7 @@ use std::{
     convert::Infallible,
     io,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::{BufMut as _, Bytes};
@@ -22,7 +23,10 @@ use http::{
 };
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    time::timeout,
+};
 use tokio_util::io::ReaderStream;
 use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 use tower::Service;
@@ -34,6 +38,8 @@ const EXCHANGE: &str = "/holdfast.v1.CacheService/Exchange";
 const TRAILERS_FLAG: u8 = 0x80;
 /// The size of a TLS record.
 const READ_BYTES: usize = 16 << 10;
+/// A client that takes no byte for this long is disconnected. It has no pings to miss, as it would over gRPC.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Marks the gRPC request that stands for an upgraded connection.
 #[derive(Debug, Clone, Copy)]
@@ -98,7 +104,7 @@ where
                 let (reader, writer) = holdfast_net::split(stream);
                 // The method has dropped its request only if it has ended, and the replies then say why.
                 let _ = send_reader.send(reader);
-                if let Err(error) = write_frames(replies, writer).await {
+                if let Err(error) = write_frames(replies, writer, STALL_TIMEOUT).await {
                     tracing::debug!(%error, "an upgraded connection ended");
                 }
             });
@@ -122,20 +128,25 @@ pub(crate) fn request_body<R: AsyncRead + Send + 'static>(
     Body::new(StreamBody::new(frames))
 }
 
-/// Writes a gRPC response body, which is already framed, and then its trailers.
+/// Writes a gRPC response body, which is already framed, and then its trailers. Fails after `stall` without progress.
 async fn write_frames(
     mut replies: ResponseBody,
     mut writer: impl AsyncWrite + Unpin,
+    stall: Duration,
 ) -> io::Result<()> {
     while let Some(frame) = replies.frame().await {
-        let bytes = match frame.map_err(io::Error::other)?.into_data() {
+        let mut bytes = match frame.map_err(io::Error::other)?.into_data() {
             Ok(messages) => messages,
             Err(frame) => trailers_frame(&frame.into_trailers().unwrap_or_default()),
         };
-        writer.write_all(&bytes).await?;
-        writer.flush().await?;
+        while !bytes.is_empty() {
+            if timeout(stall, writer.write_buf(&mut bytes)).await?? == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+        }
+        timeout(stall, writer.flush()).await??;
     }
-    writer.shutdown().await
+    timeout(stall, writer.shutdown()).await?
 }
 
 fn trailers_frame(trailers: &HeaderMap) -> Bytes {
@@ -156,4 +167,17 @@ fn refusal(status: &Status, headers: &HeaderMap) -> Response<Body> {
         Some(reason) => Error::new(reason.to_owned(), status.message().to_owned()),
         None => Error::internal("the stream could not begin", status.message()),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn client_that_stops_reading_is_disconnected() {
+        let (writer, _unread) = tokio::io::duplex(8);
+        let replies = Body::new(http_body_util::Full::new(Bytes::from_static(&[0; 9])));
+        let written = write_frames(ResponseBody::new(replies, None), writer, Duration::ZERO).await;
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
 }
