@@ -234,8 +234,13 @@ impl NearCache {
         };
         match asked {
             Ok(found) => Ok(Some(found)),
+            // The cluster has no value that it may serve, so the key may have been deleted.
+            Err(error @ Error::UpstreamFailed { .. }) => {
+                self.shared.store.table.retain(key, |_| false);
+                Err(error)
+            }
             Err(error) if error.is_retryable() => {
-                // Other errors, such as a slow or failed upstream, may concern only this key.
+                // Other errors, such as a slow upstream, may concern only this key.
                 if matches!(error, Error::Unavailable { .. } | Error::Connect { .. }) {
                     outage.begin(Evidence::FailedRead, writes);
                 }

@@ -83,8 +83,10 @@ impl Upkeep {
 
     async fn recheck(&self, key: Bytes) -> Result<(), Error> {
         let sent_at = now();
+        // It starts no fetch and earns no refresh. It is tracked, so that a later delete is reported too.
         let get = self.client.get(&key).only_if_cached();
-        let found = get.consistency(Consistency::Local).await?;
+        let get = get.consistency(Consistency::Local);
+        let found = get.fetch(Some(&self.store)).await?;
         self.store.remember(&key, &found, sent_at);
         Ok(())
     }

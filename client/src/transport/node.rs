@@ -369,7 +369,10 @@ impl Node {
     }
 
     pub(crate) fn joined(&self, channel: Channel) -> Connected {
-        let (endpoint, connector) = (self.endpoint.clone(), self.connector.clone());
+        let connector = self.connector.clone();
+        // Unlike the connector's own timeout, this covers the TLS handshake.
+        let endpoint = self.endpoint.clone();
+        let endpoint = endpoint.connect_timeout(connector.connect_timeout);
         let dial_second = move || endpoint.connect_with_connector_lazy(connector);
         let wire = Connection::new(channel, dial_second, &self.credentials);
         let mut link = self.link.lock();

@@ -31,7 +31,7 @@ const TRANSFER_BYTES_MIN: usize = 512;
 /// Opens the connections to one node.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    connect_timeout: Duration,
+    pub(super) connect_timeout: Duration,
     transfer: Arc<Transfer>,
 }
 

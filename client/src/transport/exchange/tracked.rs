@@ -103,6 +103,19 @@ impl TrackedStreams {
     }
 }
 
+impl Drop for TrackedStreams {
+    /// Ends the streams, whose syncs would keep the connection open.
+    fn drop(&mut self) {
+        for slot in self.slots.get_mut() {
+            let stream = match &*slot.state.lock() {
+                SlotState::Opening(stream, _) | SlotState::Open(stream) => stream.clone(),
+                _ => continue,
+            };
+            slot.retire(&stream, SlotState::default());
+        }
+    }
+}
+
 impl TrackedFor {
     /// Starts to track after the node's first response, or retires the stream if that is not possible.
     pub(super) fn follow(
