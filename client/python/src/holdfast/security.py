@@ -49,10 +49,10 @@ class Tls:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_alpn_protocols(["http/1.1"])
-        if roots := _read(self.ca) or _system_roots():
-            context.load_verify_locations(cadata=roots.decode("ascii", "ignore"))
-        else:
-            context.load_default_certs()
+        roots = _read(self.ca) or _system_roots()
+        if not roots:
+            raise OSError("only gRPC knows which certificates to trust on this system")
+        context.load_verify_locations(cadata=roots.decode("ascii", "ignore"))
         if self.certificate and self.key:
             with _as_file(self.certificate) as certificate, _as_file(self.key) as key:
                 # Without a password, OpenSSL would ask for one on the terminal.
