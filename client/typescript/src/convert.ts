@@ -81,7 +81,7 @@ export function target(value: Target): { key: Buffer } | { prefix: Buffer } | { 
   if (typeof value === "string" || ArrayBuffer.isView(value)) return { key: bytes("key", value) };
   if (typeof value === "object" && value !== null && Object.keys(value).length === 1) {
     if ("prefix" in value) return { prefix: bytes("prefix", value.prefix) };
-    if ("tag" in value && typeof value.tag === "string") return { tag: value.tag };
+    if ("tag" in value && typeof value.tag === "string") return { tag: wellFormed(value.tag) };
     if ("all" in value && value.all === true) return { all: true };
   }
   check(false, "the target", "a key, { tag }, { prefix } or { all: true }", value);
@@ -127,7 +127,12 @@ function consistencyFields({ consistency = "session", onBehind }: ReadOptions) {
 export function tags(list: readonly string[] | undefined): string[] {
   if (list === undefined) return [];
   check(isArray(list) && list.every((tag) => typeof tag === "string"), "tags", "an array of strings", list);
-  return [...list];
+  return list.map(wellFormed);
+}
+
+/** The encoder turns half of a surrogate pair into invalid UTF-8, for which a node ends the stream of all calls. */
+function wellFormed<T>(text: T): T | string {
+  return typeof text === "string" ? text.toWellFormed() : text;
 }
 
 export function valueFields(options: ValueOptions) {
@@ -136,7 +141,7 @@ export function valueFields(options: ValueOptions) {
     staleWhileRevalidate: duration("staleWhileRevalidateMs", options.staleWhileRevalidateMs),
     staleIfError: duration("staleIfErrorMs", options.staleIfErrorMs),
     tags: tags(options.tags),
-    contentType: options.contentType,
+    contentType: wellFormed(options.contentType),
   };
 }
 

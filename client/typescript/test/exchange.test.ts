@@ -71,6 +71,19 @@ test("bursts beyond the limits of a message stay on the upgraded socket", async 
   assert(!socket!.destroyed && socket!.bytesRead > 12_500 * "key".length);
 });
 
+test("half of a surrogate pair in a text spares the stream", async (t) => {
+  const relay = await Relay.start(t, address);
+  const client = open(t, relay.address, { nearCache });
+  await untilNear(client, "key");
+  const [socket] = relay.upgraded;
+  const cut = "a😀".slice(0, 2);
+  await assert.rejects(client.set("cut", "value", { contentType: cut }), { reason: "INVALID_FIELD" });
+  await client.set("cut", "value", { tags: [cut] });
+  await client.delete({ tag: cut });
+  assert.equal((await client.get("cut")).state, "miss");
+  assert(!socket!.destroyed);
+});
+
 test("a slow miss and a large value leave the shared stream free", async (t) => {
   const value = seededBytes(500_000);
   const relay = await Relay.start(t, address);
@@ -142,7 +155,11 @@ test("the end of a stream fails no call", { concurrency: true }, async (t) => {
       const { client, relay } = await scripted(t, end);
       const [channel] = relay.sockets;
       await sleep(pauseMs);
-      await assert.rejects(client.set("key", "other", { ifAbsent: true }), conflict);
+      // The reply to a read in the same message shows that the stream was not idle, even if the machine has stalled.
+      await Promise.all([
+        pauseMs === 0 && client.get("ready"),
+        assert.rejects(client.set("key", "other", { ifAbsent: true }), conflict),
+      ]);
       if (keepsConnection) assert(!channel!.destroyed);
       else await until("the connection is replaced", () => channel!.destroyed);
     });
