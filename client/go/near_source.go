@@ -11,8 +11,12 @@ import (
 	pb "holdfast/v1"
 )
 
-// maxReportedHits limits the keys that are reported at one time. The others wait for the next turn.
-const maxReportedHits = 8 * maxBatchKeys
+const (
+	// maxReportedHits limits the keys that are reported at one time. The others wait for the next turn.
+	maxReportedHits = 8 * maxBatchKeys
+	// maxSyncInterval keeps the stream open. A node closes one that has had no call for 30 seconds.
+	maxSyncInterval = 15 * time.Second
+)
 
 // nearSource connects one stream to the near cache. The methods apply and close accept a nil source.
 type nearSource struct {
@@ -117,7 +121,7 @@ func (s *nearSource) close() {
 
 // keepProven renews the proof and reports the hits, for as long as the stream is usable.
 func (s *nearSource) keepProven(stream *exchange) {
-	ticker := time.NewTicker(s.cache.limits.MaxStaleness / 4)
+	ticker := time.NewTicker(min(s.cache.limits.MaxStaleness/4, maxSyncInterval))
 	defer ticker.Stop()
 	for {
 		select {
