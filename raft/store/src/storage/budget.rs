@@ -89,8 +89,8 @@ impl MemoryBudget {
             responses: share(8, MESSAGES_BYTES_MIN, 128 * MIB),
             disk_reads: share(4, VALUE_BYTES_MAX, 128 * MIB),
             read_tracking: share(2, 2 * MIB, 256 * MIB),
-            // Few nodes use it, so it comes out of the slack.
-            client_tracking: share(3, 2 * MIB, 512 * MIB),
+            // Few nodes use it, so it comes out of the slack. A small node has little of that.
+            client_tracking: (divided / 16).saturating_sub(4 * MIB).clamp(MIB, 512 * MIB),
         }
     }
 

@@ -199,7 +199,7 @@ async fn value_is_kept_until_it_is_due_and_local_hits_count_as_reads() {
 async fn full_table_drops_its_oldest_keys() {
     let small = "memory: {limit: 192MiB}";
     let (cluster, nodes) = start(setup(1).in_memory().extra(small)).await;
-    let keys: Vec<_> = (0..3000).map(|n| format!("{n:01000}")).collect();
+    let keys: Vec<_> = (0..1000).map(|n| format!("{n:01000}")).collect();
     let keys: Vec<_> = keys.iter().map(String::as_str).collect();
     let mut near = NearCache::of(&nodes[0]).await;
     near.sync(&[]).await;
@@ -213,7 +213,7 @@ async fn full_table_drops_its_oldest_keys() {
         near.until_kept(page).await;
     }
     near.until_dropped(keys[0]).await;
-    assert!(near.kept.len() > 500 && near.kept.contains(keys[2999]));
+    assert!(near.kept.len() > 300 && near.kept.contains(keys[999]));
     let bytes = async |name| {
         let bytes = metric(nodes[0].0.admin, name, &["budget=\"client_tracking\""]);
         bytes.await.unwrap()
