@@ -2,6 +2,7 @@
 
 import os
 import socket
+import struct
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ from harness.holdfast import Node, start_node, under_test
 from harness.process import free_ports, scratch
 
 HOME, FAR = "eu", "us"
+#: From sock_diag(7) and netlink(7).
+NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST = 4, 20, 1
 
 
 class Document:
@@ -88,10 +91,8 @@ class Network:
 
     def caller(self, client):
         """Returns the index of the node that owns a connection's other end. All nodes call from one address."""
-        ends = [f"{port:04X}" for _, port in (client.getpeername(), client.getsockname())]
-        rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines())
-        sockets = {f"socket:[{row[9]}]" for row in rows if [row[1][-4:], row[2][-4:]] == ends}
-        return next((index for index, node in enumerate(self.nodes) if sockets & _open_files(node)), None)
+        other_end = f"socket:[{_peer_inode(client)}]"
+        return next((index for index, node in enumerate(self.nodes) if other_end in _open_files(node)), None)
 
 
 @dataclass(frozen=True)
@@ -170,6 +171,22 @@ def two_regions(directory, *, voters=1, shards=1, upstream=None, **config):
         if shards == 1:
             leader_last(network.nodes)
         yield Regions(network.nodes[:-1], network.nodes[-1], endpoints, network)
+
+
+def _peer_inode(client):
+    """Returns the inode of a loopback connection's other end, or None if that is gone.
+
+    Reading all of /proc/net/tcp can take longer than a node waits, when earlier tests have left many closed sockets.
+    """
+    (source_host, source), (target_host, target) = client.getpeername(), client.getsockname()
+    # An `inet_diag_req_v2` for any state and cookie, behind its `nlmsghdr`.
+    request = struct.pack("=BB2xi", socket.AF_INET, socket.IPPROTO_TCP, -1)
+    request += struct.pack("!HH16s16s4xq", source, target, *map(socket.inet_aton, (source_host, target_host)), -1)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(struct.pack("=IHH8x", 16 + len(request), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST) + request)
+        reply = kernel.recv(4096)
+    (kind,) = struct.unpack_from("=4xH", reply)
+    return struct.unpack_from("=84xI", reply)[0] if kind == SOCK_DIAG_BY_FAMILY else None
 
 
 def _open_files(node):
