@@ -47,7 +47,7 @@ pub(super) struct Tracking {
     pub(super) keep: Duration,
 }
 
-/// What the entries of one stream share.
+/// The state that the entries of one stream share.
 #[derive(Default)]
 pub(super) struct StreamState {
     /// The entries reflect every write that was acknowledged by this instant.

@@ -28,7 +28,7 @@ pub(crate) struct StreamFeed {
     answered_at: Option<Instant>,
 }
 
-/// What the feed needs to know about a call once its reply arrives.
+/// The details of a call that the feed needs once its reply arrives.
 pub(crate) struct TrackedCall {
     pub(super) keys: Vec<Bytes>,
     pub(super) sent_at: Instant,

@@ -160,7 +160,8 @@ impl NearCache {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<NearAnswer, Error> {
         // A loop of hits must let the runtime read invalidations.
         coop::consume_budget().await;
-        let (store, session) = (&self.shared.store, &self.client.session);
+        let store = &self.shared.store;
+        let session = &self.client.session;
         if let Some(answer) = store.hit(key.as_ref(), session, now(), |answer, _| answer) {
             return Ok(NearAnswer::new(answer));
         }
@@ -253,7 +254,8 @@ impl NearCache {
     /// Reads one key at a time in the background, to find out whether an outage is over.
     fn recheck(&self, key: &Bytes) {
         if let Some(permit) = self.shared.outage.recheck_permit() {
-            let (near, key) = (self.clone(), key.clone());
+            let near = self.clone();
+            let key = key.clone();
             tokio::spawn(async move {
                 let _permit = permit;
                 near.ask(&key).await
@@ -265,7 +267,8 @@ impl NearCache {
     async fn ask(&self, key: &Bytes) -> Result<NearAnswer, Error> {
         let NearCacheInner { store, prefix, .. } = &*self.shared;
         let store = database::is_under(key, prefix).then_some(store);
-        let (sent_at, seen) = (now(), self.client.token());
+        let sent_at = now();
+        let seen = self.client.token();
         // A separate session, because the caller's must not advance.
         let session = self.client.session();
         session.see(&seen);

@@ -43,7 +43,8 @@ impl Upkeep {
             } else {
                 PROBE_TIMEOUT_MIN
             };
-            let (asked_at, writes) = (now(), routes.acknowledged_writes());
+            let asked_at = now();
+            let writes = routes.acknowledged_writes();
             let scan = self.client.scan().prefix([&self.prefix, NO_KEY].concat());
             let scan = scan.limit(1).keys_only().consistency(Consistency::Local);
             let page = scan.timeout(self.interval().max(timeout)).await;

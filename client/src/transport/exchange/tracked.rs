@@ -162,7 +162,7 @@ impl Follower {
             return slot.retire(stream, SlotState::default());
         };
         for sync in syncs {
-            // The feed takes the proof from the reply's message, so nobody waits for the reply.
+            // The feed takes the proof from the reply's message, so no caller waits for the reply.
             let left = self.feed.sync_interval();
             slot.send(stream, Call::Sync(sync), String::new(), left, None);
         }

@@ -1,4 +1,4 @@
-//! What a command has done to each of its keys, which decides who must drop a cached copy.
+//! The effect of a command on each of its keys, which decides the clients that must drop a cached copy.
 
 use bytes::Bytes;
 use holdfast_cache::{Mutation, TxnOp, WriteResult};
